@@ -91,18 +91,19 @@ class DracoCyclic:
         devices: int,
     ) -> NDArray[np.float64]:
         dimension, weights = gradients.shape[1], reed_solomon_code(devices, self.load).weights
-        coded = np.zeros((len(rows), self.width(dimension)))
+        parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
+        coded = np.empty((len(rows), len(parts), dimension))
         count = max(1, _MAX_COPIED // dimension)
         for start in range(0, len(rows), count):
-            real = coded[start : start + count, :dimension]
-            imaginary = coded[start : start + count, dimension:]
+            block = rows[start : start + count]
+            sums = np.zeros((len(parts), len(block), dimension))  # twice as fast as within `coded`
             # Not a matrix product, in which a row's bits could depend on the number of rows.
-            for weight, members in zip(weights, rows[start : start + count].T, strict=True):
-                selected = gradients[members]
-                real += weight.real * selected
-                if self.values == "complex":
-                    imaginary += weight.imag * selected
-        return coded
+            for column, members in enumerate(block.T):
+                selected = gradients.take(members, axis=0)
+                for total, part in zip(sums, parts, strict=True):
+                    np.add(total, part[column] * selected, out=total)
+            coded[start : start + count] = sums.swapaxes(0, 1)
+        return coded.reshape(len(rows), -1)
 
     def decode(self, received: ReceivedVectors) -> DecodingResult:
         code = reed_solomon_code(received.device_count, self.load)
