@@ -2,14 +2,13 @@
 
     python tests/fuzz.py [--messages 1000000] [--seed 0]
 
-Honest messages with every index code and value format are parsed into fields, which are dropped,
+Honest messages in every format of indices and values are parsed into fields, which are dropped,
 repeated, renumbered, replaced, or given other contents and lengths; then bytes may be flipped, cut
 or spliced. Each message must lead to a valid reply or a rejection. A limit on the address space
 ensures that no claimed length causes an allocation. The same seed gives the same messages.
 """
 
 import argparse
-import hashlib
 import random
 import re
 import resource
@@ -19,26 +18,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 
 import numpy as np
-from reply_samples import reply_to, welcome_to
-from samples import dense, first_plan, payloads_for, permutation_of, small
-from vector_samples import FORMATS
+from reply_samples import reply_to, round_to, welcome_to
+from samples import first_plan, payloads_for, permutation_of, small
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
+from comlad.compression import ValueType
 from comlad.errors import MessageError, Status
 from comlad.experiment import Downlink, Prepared
-from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, compressor_for
+from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    Broadcast,
-    Inbox,
-    RejectedMessage,
-    RoundDecoder,
-    encode_ready,
-)
+from comlad.wire import Broadcast, Inbox, RoundDecoder, encode_ready
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 
@@ -48,8 +41,14 @@ Messages = list[bytes]
 DEVICES, KEEP = 5, 12
 SHORT, LONG = 40, 5000  # Q
 STREAMS: tuple[tuple[int, ...], ...] = ((2,), (4, 0, 3))
-OTHER = 1  # an honest device, whose reply arrives together with others
-INDICES = ("auto", "gaps", "bitmap", "rice", "seeded", "common")
+FORMATS: dict[str, dict[str, Any]] = {
+    **{name: {"kind": "identity", "values": name} for name in get_args(ValueType)},
+    **{kind: {"kind": kind} for kind in ("natural", "scaled-sign", "terngrad")},
+    "two levels": {"kind": "stochastic-quantization"},
+    "qsgd": {"kind": "qsgd", "levels": 5},
+    "natural float64": {"kind": "natural", "values": "float64"},
+}
+INDICES = ("auto", "seeded", "common")
 DOWNLINKS = (
     Downlink(),
     Downlink("float32"),
@@ -60,16 +59,12 @@ PIECE = 2**14  # the shortest valid chunk
 # The limit of additional address space, in bytes.
 MAX_GROWTH = 2**28
 WARM, REPORT = 2000, 100_000  # messages
-# What differs between rejections for the same reason: digests, lists, numbers and formats.
-DETAILS = re.compile(
-    r"(?<=digest )\w+|(?<=: must be )[0-9a-f]*$|\[[^a-z]*\]"
-    r"|-?(?:\d[\d.]*(?:e[+-]\d+)?|\binf\b|\bnan\b)"
-)
-FORMAT = re.compile(r"^(?:dense|sparse|masked) .*")
+# What differs between rejections for the same reason: lists and numbers.
+DETAILS = re.compile(r"\[[^a-z]*\]|-?(?:\d[\d.]*(?:e[+-]\d+)?|\binf\b|\bnan\b)")
 
 
 def setups() -> dict[str, Prepared]:
-    """An experiment for each index code and value format, and for long vectors and estimators."""
+    """An experiment for each format of indices and values, for long vectors and estimators."""
     prepared = {}
     for format, table in FORMATS.items():
         prepared[f"dense {format}"] = _experiment(table)
@@ -123,43 +118,26 @@ class Server:
         ]
         self.honest = [[reply] for reply in replies] + [[encode_ready()]]
         self.honest += [in_chunks(self, reply) for reply in replies]
-        self._other = payloads[OTHER]
-        self._other_reply = reply_to(self._plan, [self._other])
         self._renew()
 
     def take(self, messages: Messages, rng: random.Random) -> str:
         if rng.random() < 0.7:
+            assert np.isfinite(self._inbox.replies.take_vectors()).all()
             self._renew()
         inbox, stream = self._inbox, rng.choice(STREAMS)
-        before = {OTHER, *inbox.replies.accepted}
-        rejections = [rejected for data in messages for rejected in self._receive(stream, data)]
+        before = set(inbox.replies.accepted)
+        self._received += sum(map(len, messages))
+        rejections = [rejected for data in messages for rejected in inbox.receive(stream, data)]
         assert self._counted.total(Direction.UP, Layer.MESSAGE) == self._received
         if not self._received % 8:  # slow
             assert min(self._counted.by_device()["up"]["message"]) >= 0
-        for device in set(inbox.replies.accepted) - before:
-            accepted = inbox.replies.accepted[device]
-            experiment = self._prepared.experiment
-            form = compressor_for(experiment.estimator, experiment.compressor, self._plan, device)
-            form.check_payload(accepted, self._prepared.width)
-            assert np.isfinite(accepted.floats()).all()
-            assert device in stream
+        assert set(inbox.replies.accepted) - before <= set(stream)
         assert not set(inbox.replies.accepted) & set(inbox.replies.rejected)
         for rejected in rejections:
             rejection = pb.TrainResponse.FromString(rejected.answer).rejection
-            assert Status(rejection.status)
+            assert Status(rejection.status) != Status.INTERNAL
             assert rejection.reason == rejected.reason
         return rejections[0].reason if rejections else "accepted"
-
-    def _receive(self, stream: tuple[int, ...], data: bytes) -> list[RejectedMessage]:
-        """Receive a message, the first one together with an honest reply."""
-        messages, accepted = {stream: data}, self._inbox.replies.accepted
-        if OTHER not in accepted:
-            messages[OTHER,] = self._other_reply
-        self._received += sum(map(len, messages.values()))
-        rejected = self._inbox.receive_all(messages)
-        assert not rejected.get((OTHER,))
-        assert dense(accepted[OTHER]).tobytes() == dense(self._other).tobytes()
-        return rejected[stream]
 
     def _renew(self) -> None:
         self._received, self._counted = 0, ByteCount(DEVICES)
@@ -178,13 +156,13 @@ class Device:
         plan = _next_plan(self._base, prepared, downlink)
         self.plan = plan.plan_id
         broadcast = Broadcast(plan, downlink, self._base)
-        messages = [broadcast.message([4, 1], last) for last in (None, self._base.plan_id)]
+        messages = [round_to(broadcast, [4, 1], last) for last in (None, self._base.plan_id)]
         self.honest = [[message] for message in messages]
         self.honest += [in_chunks(self, message) for message in messages]
 
     def take(self, messages: Messages, rng: random.Random) -> str:
         decoder = RoundDecoder(self._welcome)
-        decoder.decode(Broadcast(self._base, Downlink()).message([4, 1]))
+        decoder.decode(round_to(Broadcast(self._base, Downlink()), [4, 1]))
         for data in messages:
             try:
                 plan = decoder.decode(data)
@@ -203,14 +181,8 @@ class Device:
 
 def in_chunks(receiver: Receiver, data: bytes) -> Messages:
     """A message to that receiver, split into chunks."""
-    digest = hashlib.sha256(data).digest()
     chunks = [
-        pb.Chunk(
-            plan_id=receiver.plan,
-            offset=start,
-            data=data[start:end],
-            sha256=digest if end == len(data) else b"",
-        )
+        pb.Chunk(plan_id=receiver.plan, offset=start, data=data[start:end], last=end == len(data))
         for start, end in pairwise([*range(0, len(data), PIECE), len(data)])
     ]
     return [receiver.event(chunk=chunk).SerializeToString() for chunk in chunks]
@@ -266,7 +238,7 @@ class Fuzz:
             if outcome == "accepted":
                 self.outcomes[side.name].accepted += 1
             else:
-                reason = FORMAT.sub("a vector of another format", DETAILS.sub("#", outcome))
+                reason = DETAILS.sub("#", outcome)
                 self.outcomes[side.name].reasons[reason] += 1
 
 

@@ -9,28 +9,41 @@ from samples import small
 from comlad.coding import Cyclic
 from comlad.compression import Payload
 from comlad.experiment import Prepared
-from comlad.rounds import RoundPlan
+from comlad.rounds import Assignment, RoundPlan
+from comlad.runs import ByteCount
 from comlad.wire import (
+    Broadcast,
     Welcome,
     decode_welcome,
     encode_dataset,
-    encode_reply,
     encode_welcome,
     parse_response,
     reply_messages,
 )
+from comlad.wire._uplink import encode_reply
 
-__all__ = ["chunked_reply_to", "reply_to", "sample_welcome", "welcome_to"]
 
-
-def reply_to(plan: RoundPlan, payloads: Sequence[Payload | None]) -> bytes:
+def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -> bytes:
     """The reply of a process with a device for each payload."""
-    return encode_reply(plan.assignment_for([0] * len(payloads)), payloads)
+    return b"".join(encode_reply(plan, enumerate(payloads)))
 
 
 def chunked_reply_to(plan: RoundPlan, payloads: Sequence[Payload | None]) -> Iterator[bytes]:
     """The messages in which that reply travels."""
     return reply_messages(plan.assignment_for([0] * len(payloads)), payloads)
+
+
+def messages_to(
+    broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None
+) -> Iterator[tuple[bytes, bool]]:
+    """The messages of a round for a process, each with whether it is the last one."""
+    return broadcast.messages(tuple(devices), last_sent, lambda: ByteCount(max(devices) + 1))
+
+
+def round_to(broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None) -> bytes:
+    """The same round as one message of any size."""
+    sent = [message for message, _ in messages_to(broadcast, devices, last_sent)]
+    return sent[0] if len(sent) == 1 else b"".join(parse_response(m).chunk.data for m in sent)
 
 
 def welcome_to(prepared: Prepared, devices: Sequence[int]) -> Welcome:

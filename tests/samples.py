@@ -11,33 +11,23 @@ from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
 from comlad.aggregation import Context
-from comlad.compression import Draws, Payload, Sparse
+from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
 from comlad.devices import device_messages, local_group
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.rounds import Replies, RoundPlan, initial_state, plan_round
+from comlad.rounds import (
+    Outcome,
+    Replies,
+    RoundPlan,
+    ServerState,
+    close_round,
+    initial_state,
+    plan_round,
+)
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, RejectedMessage
-
-__all__ = [
-    "GOOD",
-    "InOrder",
-    "config_error",
-    "context",
-    "dense",
-    "draws",
-    "first_plan",
-    "fresh_rng",
-    "name_of",
-    "open_inbox",
-    "payloads_for",
-    "reject",
-    "repeatable",
-    "small",
-    "tables",
-]
 
 # The same examples in every run, without time limits.
 repeatable = settings(
@@ -45,8 +35,16 @@ repeatable = settings(
 )
 
 
+def dense_payload(values: NDArray[Any]) -> Payload:
+    return Payload(values, values.tobytes())
+
+
+def sparse_payload(dimension: int, indices: Any, values: NDArray[Any]) -> Payload:
+    return Payload(values, values.tobytes(), indices, encode_indices(indices, dimension))
+
+
 # A valid payload for the experiment of `small()`.
-GOOD = Sparse(6, np.array([0, 2, 3, 5]), np.ones(4, np.float32))
+GOOD = sparse_payload(6, np.array([0, 2, 3, 5]), np.ones(4, np.float32))
 
 
 def fresh_rng(seed: int = 0) -> Generator:
@@ -108,6 +106,11 @@ def small(*assignments: str, **changes: Any) -> Prepared:
     return prepare(read_experiment(tables(*assignments, **changes)))
 
 
+def uncompressed(*assignments: str, **changes: Any) -> Prepared:
+    """The same experiment with dense replies in float64."""
+    return small(*assignments, **{"compressor": None, **changes})
+
+
 def config_error(invalid: Mapping[str, Any]) -> str:
     """The message of the ConfigError for an invalid experiment."""
     with pytest.raises(ConfigError) as caught:
@@ -145,11 +148,38 @@ def reject(
     return rejected, response.rejection
 
 
-def dense(payload: Payload) -> NDArray[np.float64]:
-    """The decoded vector of a payload."""
-    row = np.zeros(payload.dimension)
+def dense(payload: Payload, dimension: int = 6) -> NDArray[np.float64]:
+    """The vector of a payload; `dimension` is that of a sparse one, by default as in `small()`."""
+    row = np.zeros(len(payload.values) if payload.indices is None else dimension)
     payload.write_to(row)
     return row
+
+
+def kept_indices(payload: Payload) -> list[int]:
+    assert payload.indices is not None
+    return list(payload.indices.tolist())
+
+
+def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
+    """The vectors for the rule by device id; they are taken from the replies."""
+    return dict(zip(sorted(replies.accepted), replies.take_vectors(), strict=True))
+
+
+def close_with(
+    prepared: Prepared,
+    plan: RoundPlan,
+    state: ServerState,
+    payloads: Mapping[int, Payload],
+    rejected: int = 0,
+    **options: Any,
+) -> tuple[ServerState, Outcome]:
+    """Close a round with these replies, and so many rejected ones of other devices."""
+    replies = Replies(prepared, plan)
+    for device, payload in payloads.items():
+        replies.accept(device, payload.value_bytes, payload.index_bytes)
+    for device in replies.missing()[:rejected]:
+        replies.reject(device, "malformed")
+    return close_round(state, replies, **options)
 
 
 def name_of(table: Mapping[str, Any]) -> str:

@@ -121,7 +121,7 @@ def _attack() -> None:
         while (response := device.read()).WhichOneof("event") != "finished":
             if response.WhichOneof("event") == "round":
                 asked = response.round
-                part = {"slot": 0, "dense": {"float64": values}}
+                part = {"slot": 0, "values": values}
                 reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
                 device.send(request(reply=reply))
 

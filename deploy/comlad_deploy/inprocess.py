@@ -45,7 +45,7 @@ def run_inprocess(
         ConfigError: The attack is a separate program.
         RoundError: The run diverged, or a round had too few replies. The results are written.
     """
-    reply_bytes = prepared.experiment.compressor.max_payload_bytes(prepared.width)
+    reply_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
     keep_memory_of_dense_replies(prepared.width, reply_bytes)
     # The number of BLAS threads changes the last bits of products.
     with threadpool_limits(1):

@@ -33,18 +33,8 @@ from comlad.wire import (
 )
 from comlad_device._own_data import read_own_data
 from comlad_device._reports import Reporter
-from comlad_device._rpc import (
-    RoundClosedError,
-    TrainStream,
-    fetch_dataset,
-    fetch_estimator_state,
-)
-from comlad_device.connection import (
-    FIRST_PAUSE_S,
-    LONGEST_PAUSE_S,
-    ServerRefusedError,
-    connected,
-)
+from comlad_device._rpc import RoundClosedError, TrainStream, fetch_dataset, fetch_estimator_state
+from comlad_device.connection import FIRST_PAUSE_S, LONGEST_PAUSE_S, ServerRefusedError, connected
 
 logger = logging.getLogger(__name__)
 
@@ -151,12 +141,10 @@ class Client:
                     now = time.monotonic()
                 assignment, newest, last_reply = newest, None, now
                 asked = group.of_slots(assignment.slots)
-                states: DeviceStates = {}
-                if not asked.is_stateless:
-                    try:
-                        states = await self._states_before(channel, asked, assignment)
-                    except RoundClosedError:
-                        continue
+                try:
+                    states = await self._states_before(channel, asked, assignment)
+                except RoundClosedError:
+                    continue
                 await stream.write(self._reply(asked, assignment, states, checkpoints))
                 if self._reporter is not None:
                     await stream.write(self._reporter.take())
@@ -178,7 +166,7 @@ class Client:
             self._own_data = {}
         self.devices = welcome.devices
         threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
-        reply_bytes = welcome.compressor.max_payload_bytes(welcome.dimension)
+        reply_bytes = welcome.compressor.max_bytes(welcome.dimension)
         keep_memory_of_dense_replies(welcome.dimension, reply_bytes)
         if not self._own_data:
             self._own_data, self._held_out = read_own_data(
@@ -231,7 +219,6 @@ class Client:
     ) -> Iterable[bytes]:
         """Compute the devices' reply from their states before the round; returns its messages."""
         payloads, after = device_messages(group, assignment, before)
-        if not group.is_stateless:
-            # Before sending: the server may accept a reply although the write fails here.
-            self._history.add(assignment, group, before, after, checkpoints)
+        # Before sending: the server may accept a reply although the write fails here.
+        self._history.add(assignment, group, before, after, checkpoints)
         return reply_messages(assignment, payloads) if any(payloads) else ()

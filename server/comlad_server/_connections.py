@@ -2,13 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Collection
 
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
 from comlad.experiment import Devices
-from comlad.runs import ByteCount, ClaimedMetrics, Direction, Layer
+from comlad.runs import ByteCount, ClaimedMetrics, Direction, MessagePart
 from comlad.session import OpenRound
 from comlad.wire import RejectedMessage, encode_checkpoints, encode_finished
 from comlad_server._checkpointing import RunTotals
@@ -17,7 +16,6 @@ from comlad_server._events import Observer
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
 from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
-from comlad_server._tcp import byte_counts
 
 # The time limit for sending all devices the end of the run.
 _FINISH_S = 5.0
@@ -25,8 +23,6 @@ _FINISH_S = 5.0
 _SUSPENSION_S = 1.0, 60.0
 # How often a device may join within a period; comlad-device waits 0.2 s before it joins again.
 _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
-# The largest message, in bytes, that waits for those of other streams, and for how long.
-_SHORT_BYTES, _MAX_WAITING_S = 2**14, 0.005
 
 
 class Connections:
@@ -61,13 +57,8 @@ class Connections:
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._open: OpenRound | None = None
-        self._broadcast_ns = 0  # when it was sent
+        self._broadcast_at = 0.0  # when it was sent
         self._checkpoints = b""  # the message about them; empty: there are none
-        # Short messages that wait for others, the number of messages since the last broadcast, and
-        # how many are expected. A wrong number costs only time.
-        self._waiting: dict[Stream, bytes] = {}
-        self._waiting_timer: asyncio.TimerHandle | None = None
-        self._received = self._expected = 0
         self._changed = asyncio.Event()
         self._stop_reason: str | None = None
 
@@ -110,7 +101,7 @@ class Connections:
         self.ready_devices.update(stream.devices)
         if self._links is not None:
             self._links.add(stream)
-        self._read_traffic([stream])(self._totals.setup)
+        self._count_traffic([stream], self._totals.setup)
         self._observe({"event": "ready", "devices": list(stream.devices), "peer": stream.peer})
         if self._checkpoints:
             stream.send_checkpoints(self._checkpoints)
@@ -124,28 +115,25 @@ class Connections:
         self._changed.set()
 
     def receive(self, stream: Stream, data: bytes) -> None:
-        """Receive a message of a ready stream, and end the stream if it must be cut off.
+        """Pass a message of a ready stream to the `Inbox` of the open round.
 
-        A short message waits a little for those of the other streams. Whenever the server wakes up,
-        the caches of the CPU have the code and data of other processes, so that several replies at
-        once take little longer than one.
+        Raises:
+            MessageError: The stream must be cut off.
         """
-        is_short = len(data) <= _SHORT_BYTES
-        if stream in self._waiting or not is_short:
-            self.receive_waiting()
-        if not self._waiting and is_short:
-            loop = asyncio.get_running_loop()
-            self._waiting_timer = loop.call_later(_MAX_WAITING_S, self.receive_waiting)
-        self._waiting[stream] = data
-        self._received += 1
-        if (opened := self._open) is not None and opened.measures_replies:
-            devices, measured = stream.devices, opened.reply_seconds
-            # Each chunk of a reply counts, but nothing after it.
-            if devices not in measured or not opened.replies.all_replied(devices):
-                microseconds = (time.perf_counter_ns() - self._broadcast_ns) // 1000
-                measured[devices] = microseconds / 10**6
-        if self._received >= self._expected or not is_short:
-            self.receive_waiting()
+        if self.run_is_over:
+            return
+        opened, devices = self._open, stream.devices
+        if opened is None:
+            self._byte_count().add_message(Direction.UP, [devices], len(data))
+            if stream.rejections.due_replies:  # it may be a reply to a closed round
+                return
+            raise MessageError("no round is open", Status.FAILED_PRECONDITION)
+        # Each chunk of a reply counts, but nothing after it.
+        if opened.measures_replies and not opened.replies.all_replied(devices):
+            opened.reply_seconds[devices] = round(time.perf_counter() - self._broadcast_at, 6)
+        self._answer(stream, opened, opened.inbox.receive(devices, data))
+        if opened.replies.all_replied(self.awaited):
+            self._changed.set()
 
     def receive_report(self, stream: Stream, size: int, metrics: list[ClaimedMetrics]) -> None:
         """Receive a Report of so many bytes.
@@ -153,44 +141,13 @@ class Connections:
         Raises:
             MessageError: No honest device would send it; the stream must be cut off.
         """
-        self._count_received(stream, size)
+        self._byte_count().add_message(Direction.UP, [stream.devices], size)
         if metrics[0].round <= stream.last_reported:
             reason = f"a Report on round {metrics[0].round} after one on {stream.last_reported}"
             raise MessageError(f"{reason}: must be on later rounds")
         stream.last_reported = metrics[0].round
         if self._open is not None and not self.run_is_over:
             self.claims.add_metrics(metrics, self._open.plan.round)
-
-    def receive_waiting(self) -> None:
-        """Receive the messages that wait for others."""
-        if not self._waiting:
-            return
-        if self._waiting_timer is not None:
-            self._waiting_timer.cancel()
-        waiting, self._waiting = self._waiting, {}
-        if self.run_is_over:
-            return
-        opened = self._open
-        if opened is None:
-            error = MessageError("no round is open", Status.FAILED_PRECONDITION)
-            for stream, data in waiting.items():
-                self._count_received(stream, len(data))
-                if not stream.rejections.due_replies:  # else it may answer a closed round
-                    self._cut_off_and_end(stream, error)
-            return
-        messages = {stream.devices: data for stream, data in waiting.items()}
-        rejected = opened.inbox.receive_all(messages)
-        has_rejections = opened.inbox.has_rejections
-        for stream in waiting:
-            if not has_rejections:
-                stream.rejections.message_received(0)
-                continue
-            try:
-                self._answer(stream, opened, rejected[stream.devices])
-            except MessageError as error:
-                self._cut_off_and_end(stream, error)
-        if opened.replies.all_replied(self.awaited):
-            self._changed.set()
 
     def _answer(self, stream: Stream, opened: OpenRound, rejected: list[RejectedMessage]) -> None:
         """Send the rejections of a message.
@@ -210,10 +167,6 @@ class Connections:
         stream.rejections.message_received(len(rejected))
         if not may_answer_older_rounds and opened.inbox.is_flooding(stream.devices):
             raise MessageError("too many messages rejected in one round", Status.RESOURCE_EXHAUSTED)
-
-    def _cut_off_and_end(self, stream: Stream, error: MessageError) -> None:
-        self.cut_off(stream, str(error))
-        stream.end(error)
 
     def of_peer(self, peer: str) -> set[Stream]:
         """The streams that have joined on a connection."""
@@ -250,21 +203,18 @@ class Connections:
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
         """Count the bytes of a device's message in a call other than its stream."""
-        slot, byte_count = stream.devices.index(device), self._byte_count()
-        byte_count.count_message(direction, size)
-        byte_count.add(direction, Layer.MESSAGE, stream.devices, size, slot)
-        byte_count.add(direction, Layer.PAYLOAD, stream.devices, payload, slot)
+        part = MessagePart(stream.devices.index(device), payload, size)
+        self._byte_count().add_message(direction, [stream.devices], size, parts=[part])
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; a second time does nothing."""
-        self.receive_waiting()
         for device in stream.devices:
             if self._streams.get(device) is stream:
                 del self._streams[device]
         if stream in self.ready:
             self.ready.remove(stream)
             self.ready_devices.difference_update(stream.devices)
-            self._read_traffic([stream])(self._byte_count())
+            self._count_traffic([stream], self._byte_count())
             if not self.run_is_over:
                 self._observe({"event": "gone", "devices": list(stream.devices)})
         stream.close()
@@ -306,23 +256,12 @@ class Connections:
         return sorted(set(range(self._device_count)) - self.ready_devices)
 
     def open(self, opened: OpenRound) -> None:
-        """Send a round to the ready streams that take part; `expect_replies` follows."""
-        self.receive_waiting()
-        self._open = opened
-        self._received, self._broadcast_ns = 0, time.perf_counter_ns()
-        self._send_to_all(opened)
-
-    def expect_replies(self) -> None:
-        """Decide for which replies the open round waits."""
-        assert self._open is not None
-        _ = self._open.inbox  # made here, since the last reply would wait for it
-        connected = self.ready_devices.copy()  # `awaited` changes during the round
-        if (participants := self._open.plan.participants) is not None:
-            connected.intersection_update(participants)
+        """Send a round to the ready streams that take part, and decide which it waits for."""
+        self._open, self._broadcast_at = opened, time.perf_counter()
+        for stream in self._asked(opened):
+            self._send_round(stream, opened)
+        connected = self.ready_devices.intersection(opened.replies.missing())
         self.awaited = self._stragglers.awaited(connected, time.monotonic())
-        self._expected = len({self._streams[device] for device in self.awaited})
-        if self._received >= self._expected:
-            self.receive_waiting()
 
     def send_checkpoints(self, rounds: Collection[int]) -> None:
         """Tell all devices with which rounds the run can be resumed.
@@ -336,7 +275,6 @@ class Connections:
 
     def close(self) -> None:
         """Receive no replies until the next round."""
-        self.receive_waiting()
         self._open = None
 
     def deadline_missed(self, missing: Collection[int]) -> None:
@@ -345,11 +283,8 @@ class Connections:
 
     def count_traffic(self) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
-        if self._open is None:
-            self._read_traffic(self.ready)(self._totals.setup)
-        else:
-            add_traffic = self._read_traffic(self._asked(self._open))
-            self._open.uncounted.append(add_traffic)
+        streams = self.ready if self._open is None else self._asked(self._open)
+        self._count_traffic(streams, self._byte_count())
 
     async def wait_for_change(self) -> None:
         """Wait until a stream joins or leaves, all awaited devices have replied, or `wake`.
@@ -394,65 +329,18 @@ class Connections:
         streams = {self._streams[device] for device in participants if device in self._streams}
         return streams & self.ready
 
-    def _send_to_all(self, opened: OpenRound) -> None:
-        """Send a round to the streams; short messages to idle ones are made together."""
-        broadcast = opened.broadcast
-        # Idle streams by the last plan that was sent on them: nearly always all have the same.
-        idle: dict[int | None, list[Stream]] = {}
-        for stream in self._asked(opened):
-            if stream.idle is None:
-                self._send_round(stream, opened)
-            else:
-                idle.setdefault(stream.sent, []).append(stream)
-        for sent, streams in idle.items():
-            devices = [stream.devices for stream in streams]
-            messages = broadcast.short_messages(devices, sent)
-            if messages is None:
-                for stream in streams:
-                    self._send_round(stream, opened)
-                continue
-            for stream, message in zip(streams, messages, strict=True):
-                stream.rejections.round_sent()
-                stream.send_now(broadcast.plan_id, message)
-            count = partial(broadcast.count_bytes, streams=devices, last_sent=sent)
-            opened.uncounted.append(count)
-
     def _send_round(self, stream: Stream, opened: OpenRound) -> None:
         stream.rejections.round_sent()
         stream.send_round(opened.broadcast, self._byte_count)
-
-    def _count_received(self, stream: Stream, size: int) -> None:
-        """Count a message that is no reply to the open round."""
-        byte_count = self._byte_count()
-        byte_count.count_message(Direction.UP, size)
-        byte_count.add(Direction.UP, Layer.MESSAGE, stream.devices, size)
 
     def _byte_count(self) -> ByteCount:
         """The byte count of the open round, or of the setup."""
         return self._totals.setup if self._open is None else self._open.byte_count
 
-    def _read_traffic(self, streams: Collection[Stream]) -> Callable[[ByteCount], None]:
-        """Read the counters of connections and network interfaces.
-
-        Returns a function that adds the traffic since the last call to a byte count.
-        """
-        counters = {stream: stream.tcp for stream in streams if stream.tcp is not None}
-        all_have_counters = len(counters) == len(streams)
-        before = [stream.tcp_before for stream in counters]
-        now = [counter.read() for counter in counters.values()]
-        for stream, info in zip(counters, now, strict=True):
-            stream.tcp_before = info
-        links = []
+    def _count_traffic(self, streams: Collection[Stream], byte_count: ByteCount) -> None:
+        """Add the traffic of these streams' connections and interfaces since the last call."""
+        for stream in streams:
+            byte_count.add_tcp(stream.devices, None if stream.tcp is None else stream.tcp.take())
         if self._links is not None:
-            links = [*self._links.count(streams, self.ready.difference(streams))]
-
-        def add_traffic(byte_count: ByteCount) -> None:
-            if not all_have_counters:
-                byte_count.add_tcp((), None)
-            if counters:
-                connections = [stream.devices for stream in counters]
-                byte_count.add_each_tcp(connections, byte_counts(now) - byte_counts(before))
-            for devices, traffic in links:
+            for devices, traffic in self._links.count(streams, self.ready.difference(streams)):
                 byte_count.add_link(devices, traffic)
-
-        return add_traffic

@@ -11,7 +11,7 @@ from comlad.errors import MessageError
 from comlad.runs import ByteCount
 from comlad.wire import Broadcast
 from comlad_server._limits import RejectionBudget
-from comlad_server._tcp import NO_TRAFFIC, TcpCounter
+from comlad_server._tcp import TcpCounter
 
 # Small messages that may be queued for each device if the device process does not read them.
 _MAX_QUEUED = 32
@@ -46,22 +46,12 @@ class Stream:
         self.on_end: Callable[[], object] = lambda: None
         self._write = write
         self.tcp: TcpCounter | None = None  # the counter of the connection; None: there is none
-        self.tcp_before = NO_TRAFFIC  # what was last read from it
         self._queue: deque[bytes] = deque()
         self._checkpoints: bytes | None = None
         self._next: tuple[Broadcast, Callable[[], ByteCount]] | None = None
         self._current: tuple[int, Iterator[tuple[bytes, bool]]] | None = None
-        self.sent: int | None = None  # the id of the last plan that was sent completely
+        self._sent: int | None = None  # the id of the last plan that was sent completely
         self._writer: asyncio.Task[None] | None = None
-        self._is_finishing = False  # the writer ends when it has nothing to send
-        # While the writer has nothing to send: takes the next message, or None after a change.
-        self.idle: asyncio.Future[bytes | None] | None = None
-
-    def send_now(self, plan_id: int, message: bytes) -> None:
-        """Send a whole round, which is counted already; only if the stream is `idle`."""
-        assert self.idle is not None
-        idle, self.idle, self.sent = self.idle, None, plan_id
-        idle.set_result(message)
 
     def send_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:
         """Send a round; replaces an older one that is not yet sent completely.
@@ -93,7 +83,6 @@ class Stream:
     async def finish(self, message: bytes) -> None:
         """Send the queued messages and a last one, but not the rest of a round; end the stream."""
         self._checkpoints = self._next = self._current = None
-        self._is_finishing = True
         with suppress(ConnectionError):
             self.send(message)
         if self._writer is not None:
@@ -107,7 +96,6 @@ class Stream:
 
     def close(self) -> None:
         """Drop unsent messages, after the stream has ended."""
-        self.idle = None
         if self._writer is not None:
             self._writer.cancel()
         if self.tcp is not None:
@@ -119,22 +107,18 @@ class Stream:
         return None if self.tcp is None else self.tcp.addresses
 
     def _wake_writer(self) -> None:
-        if self.idle is not None:
-            idle, self.idle = self.idle, None
-            idle.set_result(None)
-        elif self._writer is None or self._writer.done():
+        if self._writer is None or self._writer.done():
             self._writer = asyncio.create_task(self._write_all())
 
     def _begin_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:
-        messages = broadcast.messages(self.devices, self.sent, byte_count)
+        messages = broadcast.messages(self.devices, self._sent, byte_count)
         self._current, self._next = (broadcast.plan_id, messages), None
 
     async def _write_all(self) -> None:
-        """Write messages until the stream ends."""
-        loop = asyncio.get_running_loop()
+        """Write messages until none is left."""
         try:
             while True:
-                message, sent = None, self.sent
+                message, sent = None, self._sent
                 if self._queue:
                     message = self._queue.popleft()
                 elif self._checkpoints is not None:
@@ -147,14 +131,11 @@ class Stream:
                     if is_last:
                         sent, self._current = plan_id, None
                         del messages  # may refer to the message, which is as large as the model
-                elif self._is_finishing:
-                    return
                 else:
-                    self.idle = loop.create_future()
-                    message, sent = await self.idle, self.sent
+                    return
                 if message is not None:
                     await self._write(message)
-                    self.sent = sent
+                    self._sent = sent
         except grpc.aio.BaseError:  # the peer is gone
             self._queue.clear()
             self._checkpoints = self._next = self._current = None

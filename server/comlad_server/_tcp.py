@@ -7,59 +7,39 @@ peer's address. Where a connection is not found, and on other systems, there is 
 import os
 import socket
 import stat
+import struct
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Protocol
 from urllib.parse import unquote
-
-import numpy as np
-from numpy.typing import NDArray
 
 # Offsets in Linux's struct tcp_info, stable since 4.19 (include/uapi/linux/tcp.h).
 _BYTES_RECEIVED = 128
 _BYTES_SENT = 200
 _INFO_SIZE = 208
-NO_TRAFFIC = bytes(_INFO_SIZE)
 
 
-class TcpCounter(Protocol):
-    """The byte counters of one connection."""
+class TcpCounter:
+    """The byte counters of one connection, and the `addresses` of the server and the peer."""
 
-    @property
-    def addresses(self) -> tuple[str, str]:
-        """The IP addresses of the server's and the peer's end."""
-
-    def read(self) -> bytes:
-        """The kernel's data on the connection, for `byte_counts`."""
-
-    def close(self) -> None:
-        """Free the descriptor."""
-
-
-class _SocketCounter:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
+        self._received = self._sent = 0
         self.addresses = (
             normalize_address(connection.getsockname()[0]),
             normalize_address(connection.getpeername()[0]),
         )
 
-    def read(self) -> bytes:
-        return self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_SIZE)
+    def take(self) -> tuple[int, int]:
+        """Bytes that the server received and sent since the last call, with retransmissions."""
+        info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_SIZE)
+        received, sent = self._received, self._sent
+        (self._received,) = struct.unpack_from("Q", info, _BYTES_RECEIVED)
+        (self._sent,) = struct.unpack_from("Q", info, _BYTES_SENT)
+        return self._received - received, self._sent - sent
 
     def close(self) -> None:
         self._connection.close()
-
-
-def byte_counts(infos: Sequence[bytes]) -> NDArray[np.int64]:
-    """Bytes that the server received and sent, with retransmissions, on each connection.
-
-    Shape (n, 2), from what `TcpCounter.read` returned.
-    """
-    numbers = np.frombuffer(b"".join(infos), np.int64).reshape(len(infos), -1)
-    return numbers[:, [_BYTES_RECEIVED // 8, _BYTES_SENT // 8]]
 
 
 def find_connection(peer: str) -> TcpCounter | None:
@@ -79,7 +59,7 @@ def find_connection(peer: str) -> TcpCounter | None:
         if connection is not None:
             with suppress(OSError):
                 if _is_connection_with(connection, address):
-                    return _SocketCounter(connection)
+                    return TcpCounter(connection)
             connection.close()
     return None
 

@@ -168,8 +168,6 @@ class TrainingRun:
             opened = session.open_round(connections.ready_devices if is_drawn else None)
             connections.open(opened)
             await asyncio.sleep(0)  # the broadcasts go out; from here on the devices compute
-            connections.expect_replies()
-            session.draw_ahead()
             if self._should_record():
                 await self._record()
                 if session.is_over:
@@ -178,7 +176,6 @@ class TrainingRun:
             if session.is_over:
                 return
             replied = time.perf_counter()
-            connections.receive_waiting()  # later they would be recorded, but not aggregated
             connections.count_traffic()
             if (claims := connections.claims).samples:
                 opened.samples, opened.held_out = dict(claims.samples), dict(claims.held_out)
@@ -241,7 +238,6 @@ class TrainingRun:
                             await self._wait_for_any_device()
                             deadline.reschedule(loop.time() + devices.deadline_s)
             except TimeoutError:
-                connections.receive_waiting()
                 if missing := replies.missing():
                     connections.deadline_missed(missing)
                     self._observe({"event": "late", "round": number, "devices": missing})

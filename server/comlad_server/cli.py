@@ -83,7 +83,7 @@ def main(arguments: list[str] | None = None) -> None:
 def _set_memory(prepared: Prepared) -> None:
     """Choose between time and memory for freed arrays."""
     dimension = prepared.objective.dimension
-    payload_bytes = prepared.experiment.compressor.max_payload_bytes(prepared.width)
+    payload_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
     # They take little memory beside the replies of a round, unless these are large and compressed.
     if dimension >= _LARGE_MODEL and payload_bytes < 4 * dimension:
         return_freed_memory(payload_bytes)

@@ -8,7 +8,7 @@ from bench.loops import ComLad
 from bench.numpy_lad import decode_sparse, load_data, train
 from bench.settings import DEVICES, experiment
 
-from comlad.compression import Payload, Sparse
+from comlad.compression import Payload
 from comlad.experiment import prepare, read_experiment
 from comlad.rounds import Assignment
 from comlad.session import simulate
@@ -60,7 +60,8 @@ def test_the_loop_computes_the_same_vectors_and_the_same_model() -> None:
         shared = assignment.model.tobytes() + bytes(assignment.permutation.tolist())
         replies = []
         for device, task, payload in zip(devices, assignment.tasks, payloads, strict=True):
-            assert isinstance(payload, Sparse)
+            assert payload is not None
+            assert payload.indices is not None
             vector, theirs = np.zeros(dimension), np.zeros(dimension)
             decode_sparse(device(shared + bytes([task])), vector)
             payload.write_to(theirs)
@@ -69,7 +70,7 @@ def test_the_loop_computes_the_same_vectors_and_the_same_model() -> None:
             assert vector[both] == pytest.approx(theirs[both], rel=1e-6)
             compared += len(both)
             replies.append(
-                payload.indices.astype("i4").tobytes() + payload.floats().astype("f4").tobytes()
+                payload.indices.astype("i4").tobytes() + payload.values.astype("f4").tobytes()
             )
         messages = server.send(replies)
 

@@ -26,7 +26,7 @@ RUN: dict[str, Any] = {
     "devices": {"count": 5, "deadline_s": PATIENCE_S},
     "coding": {"kind": "cyclic", "load": 3},
 }
-TOP = {"kind": "top-k", "keep": 5}
+TOP = {"kind": "top-k", "keep": 3, "values": "float64"}
 MASKED: dict[str, Any] = {"kind": "random-sparsification", "keep": 0.7, "values": "float64"}
 LINEAR: dict[str, Any] = RUN | {
     "problem": {"kind": "linear-regression", "dimension": 20},
@@ -34,6 +34,7 @@ LINEAR: dict[str, Any] = RUN | {
 }
 EXPERIMENTS: dict[str, dict[str, Any]] = {
     "linear regression": LINEAR | {"downlink": {"permutation": "own", "model": "float32"}},
+    "indices": LINEAR | {"compressor": TOP, "estimator": {"kind": "plain", "biased": True}},
     "own masks": LINEAR | {"compressor": MASKED | {"index": "seeded"}},
     "linear regression on some subsets": LINEAR | {"coding": {"load": 2, "tasks": "fixed"}},
     "softmax regression on some subsets": RUN
@@ -86,7 +87,7 @@ def test_leads_to_the_same_model(program: Path, tmp_path: Path, experiment: dict
 
 
 def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None:
-    experiment = LINEAR | {"estimator": {"kind": "ef21"}, "compressor": TOP}
+    experiment = LINEAR | {"estimator": {"kind": "ef21"}, "compressor": TOP | {"values": "float16"}}
 
     with serving(experiment, tmp_path) as server:
         command = ["node", str(program), server.address, "4,3", str(PROTO)]
@@ -95,5 +96,5 @@ def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None
         )
 
     assert done.returncode == 1
-    reason = "estimator ef21, compressor top-k with index auto"
+    reason = "estimator ef21, values float16"
     assert done.stderr == f"device.js: not supported: {reason}\n"

@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from reply_samples import messages_to, round_to
 from samples import first_plan, small
 
 from comlad.experiment import Downlink
@@ -77,7 +78,7 @@ def test_reads_finished_while_sending_a_long_reply() -> None:
         await context.read()  # Join
         await context.write(encode_welcome(prepared, (0,), dataset.digest()))
         await context.read()  # Ready
-        for message, _last in Session(prepared).open_round().broadcast.messages((0,)):
+        for message, _last in messages_to(Session(prepared).open_round().broadcast, (0,)):
             await context.write(message)
         await context.read()  # the first of many chunks; the device waits to send the others
         await context.write(encode_finished(7))
@@ -97,7 +98,7 @@ def test_reads_the_servers_status_while_sending_a_reply() -> None:
         await context.read()  # Join
         await context.write(encode_welcome(prepared, (0,), dataset.digest()))
         await context.read()  # Ready
-        for message, _last in Session(prepared).open_round().broadcast.messages((0,)):
+        for message, _last in messages_to(Session(prepared).open_round().broadcast, (0,)):
             await context.write(message)
         await context.abort(grpc.StatusCode.ABORTED, "the reason")
 
@@ -127,7 +128,7 @@ def test_replies_only_to_the_newest_round_after_a_long_pause(
         await context.read()  # Ready
         for number in range(3):
             queued = Broadcast(replace(plan, round=number), Downlink())
-            await context.write(queued.message((0,)))
+            await context.write(round_to(queued, (0,)))
         await context.write(encode_checkpoints([1]))  # is no newer round
         while 2 not in replied:
             replied.append(pb.TrainRequest.FromString(await context.read()).reply.round)

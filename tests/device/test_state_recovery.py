@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 import numpy as np
 import pytest
+from reply_samples import messages_to, reply_to
 from samples import small
 
 from comlad.attacks import Attack, Replay
@@ -28,7 +29,6 @@ from comlad.wire import (
     encode_dataset,
     encode_estimator_state,
     encode_finished,
-    encode_reply,
     encode_welcome,
 )
 from comlad_device._client import Client
@@ -70,7 +70,7 @@ class FakeServer:
         await context.read()  # Ready
         for plan in self.plans:
             broadcast = Broadcast(plan, PREPARED.experiment.downlink)
-            for message, _last in broadcast.messages(devices):
+            for message, _last in messages_to(broadcast, devices):
                 await context.write(message)
             if isinstance(self.copy, dict):
                 self.replies.append(await context.read())
@@ -133,7 +133,7 @@ def test_recovers_the_states_of_accepted_replies(devices: tuple[int, ...]) -> No
     states = {device: DeviceState(recovered(assignment), {}) for device in accepted}
     payloads, _ = device_messages(group_of(*devices), assignment, states)
     assert server.requests == [(device, assignment.plan_id) for device in accepted]
-    assert server.replies == [encode_reply(assignment, payloads)]
+    assert server.replies == [reply_to(assignment, payloads)]
 
 
 def test_requests_nothing_before_a_reply_was_accepted() -> None:
@@ -144,7 +144,7 @@ def test_requests_nothing_before_a_reply_was_accepted() -> None:
     assignment = server.plans[0].assignment_for([0, 3])
     payloads, _ = device_messages(group_of(0, 3), assignment, {})
     assert server.requests == []
-    assert server.replies == [encode_reply(assignment, payloads)]
+    assert server.replies == [reply_to(assignment, payloads)]
 
 
 def test_keeps_the_attack_state() -> None:
@@ -161,7 +161,7 @@ def test_keeps_the_attack_state() -> None:
     payloads, _ = device_messages(byzantine, second, states)
     assert states[0].attack
     assert server.requests == [(0, second.plan_id)]
-    assert server.replies[1] == encode_reply(second, payloads)
+    assert server.replies[1] == reply_to(second, payloads)
 
 
 def test_does_not_reply_if_the_round_is_closed() -> None:
@@ -214,7 +214,7 @@ def test_requests_once_for_an_accepted_reply() -> None:
     for plan, reply in zip(server.plans, server.replies, strict=True):
         assignment = plan.assignment_for([0])
         payloads, _ = device_messages(group_of(0), assignment, states)
-        assert reply == encode_reply(assignment, payloads)
+        assert reply == reply_to(assignment, payloads)
 
 
 def test_requests_again_after_a_reply_of_another_process() -> None:

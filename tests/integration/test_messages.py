@@ -22,11 +22,12 @@ EXPERIMENT: dict[str, Any] = {
     "attack": {"command": ["by-hand"]},
     "step": {"learning_rate": 1e-6},
 }
-GOOD = {"dimension": Q, "gaps": bytes([0, 1]), "float32": struct.pack("<2f", 1, 2)}
+# The indices 0 and 1: three low bits of each, then two 1s.
+GOOD = {"indices": b"\xc0", "values": struct.pack("<2f", 1, 2)}
 
 
 def good_reply(asked: Any) -> Any:
-    return reply(asked, [{"slot": 0, "sparse": GOOD}])
+    return reply(asked, [{"slot": 0, **GOOD}])
 
 
 def reply(asked: Any, parts: list[dict[str, Any]], **fields: Any) -> Any:
@@ -34,21 +35,16 @@ def reply(asked: Any, parts: list[dict[str, Any]], **fields: Any) -> Any:
 
 
 def sparse(**fields: Any) -> list[dict[str, Any]]:
-    return [{"slot": 0, "sparse": GOOD | fields}]
+    return [{"slot": 0, **GOOD, **fields}]
 
 
 # These replies are rejected: the round closes without the device.
 INVALID = {
-    "a wrong dimension": (sparse(dimension=Q + 1), "INVALID_ARGUMENT"),
-    "an index out of range": (sparse(gaps=bytes([0, Q])), "INVALID_ARGUMENT"),
-    "a repeated index": (sparse(gaps=bytes([3, 0])), "INVALID_ARGUMENT"),
-    "an index that would overflow": (
-        sparse(gaps=bytes([3, 0xFE, 0xFF, 0xFF, 0xFF, 0x0F])),
-        "INVALID_ARGUMENT",
-    ),
-    "not a number": (sparse(float32=struct.pack("<2f", 1, float("nan"))), "INVALID_ARGUMENT"),
-    "infinity": (sparse(float32=struct.pack("<2f", 1, float("inf"))), "INVALID_ARGUMENT"),
-    "too many values": (sparse(gaps=bytes([0, 1, 1]), float32=bytes(12)), "INVALID_ARGUMENT"),
+    "an index out of range": (sparse(indices=b"\x7f\x02"), "INVALID_ARGUMENT"),
+    "too few indices": (sparse(indices=b"\x40"), "INVALID_ARGUMENT"),
+    "not a number": (sparse(values=struct.pack("<2f", 1, float("nan"))), "INVALID_ARGUMENT"),
+    "infinity": (sparse(values=struct.pack("<2f", 1, float("inf"))), "INVALID_ARGUMENT"),
+    "too many values": (sparse(values=bytes(12)), "INVALID_ARGUMENT"),
     "no vector": ([{"slot": 0}], "INVALID_ARGUMENT"),
 }
 
@@ -117,7 +113,7 @@ def test_accepts_a_reply_after_misaddressed_ones(tmp_path: Path) -> None:
     ):
         for kind, (fields, slot, _) in MISADDRESSED.items():
             asked = byzantine.read_round()
-            byzantine.send(reply(asked, [{"slot": slot, "sparse": GOOD}], **fields))
+            byzantine.send(reply(asked, [{"slot": slot, **GOOD}], **fields))
             rejections[kind] = byzantine.read().rejection
             byzantine.send(good_reply(asked))
         summary = server.finish()
@@ -154,7 +150,7 @@ def test_accepts_the_first_of_two_replies(tmp_path: Path) -> None:
     ):
         with server.devices([0, 1]):
             asked = byzantine.read_round()
-            parts = [{"slot": 0, "sparse": GOOD}, {"slot": 0, "sparse": GOOD}]
+            parts = [{"slot": 0, **GOOD}, {"slot": 0, **GOOD}]
             byzantine.send(reply(asked, parts))
             rejection = byzantine.read().rejection
             for _ in range(2):

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from cluster import run_comlad, run_summary, write_experiment_file
+from document_text import files_in
 
 from comlad.config import read_toml
 
@@ -38,7 +39,7 @@ FROM_A_FILE: dict[str, Any] = {
     "estimator": {"kind": "./code/my_parts.py:MyEstimator", "biased": True},
     "compressor": [
         {"kind": "./code/my_parts.py:MySparsifier", "keep": 5},
-        {"kind": "./code/my_parts.py:MyQuantizer", "levels": 8},
+        {"kind": "./code/int8.py:Int8"},
     ],
     "aggregator": {
         "kind": "./code/my_parts.py:MyMedian",
@@ -90,11 +91,14 @@ def test_list_shows_the_package_of_a_part(environment: dict[str, str]) -> None:
 
 def test_both_engines_run_parts_from_a_file(tmp_path: Path) -> None:
     shutil.copytree(PLUGIN / "files", tmp_path / "code")
+    page = (PLUGIN.parents[1] / "docs" / "plugins.md").read_text("utf-8")
+    (tmp_path / "code" / "int8.py").write_text(files_in(page)["int8.py"])
     file = write_experiment_file(tmp_path, FROM_A_FILE)
 
     networked = run_summary(file, tmp_path / "a", "--per-process", 3)
     again = run_summary(tmp_path / "a" / "experiment.toml", tmp_path / "b", "--engine", "inprocess")
 
     assert again["model_sha256"] == networked["model_sha256"]
+    assert networked["bytes"]["up"]["payload"] == again["bytes"]["up"]["payload"]
     kind = read_toml(tmp_path / "b" / "experiment.toml")["attack"]["kind"]
     assert kind == f"{tmp_path}/code/my_parts.py:Mirror"

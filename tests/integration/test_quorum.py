@@ -142,7 +142,7 @@ def test_closed_rounds_are_recorded_before_a_wait_for_devices(tmp_path: Path) ->
     with loopback_server(tables(3, count=1), tmp_path) as server:
         with Stranger(server.address, [0]) as device:
             asked = device.read_round()
-            part = {"slot": 0, "dense": {"float64": bytes(8 * device.welcome.dimension)}}
+            part = {"slot": 0, "values": bytes(8 * device.welcome.dimension)}
             reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
             device.send(request(reply=reply))
             assert device.read_round().round == 1  # round 0 is closed
@@ -304,7 +304,7 @@ def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
             events.append(message.WhichOneof("event"))
             if events[-1] == "round":
                 asked = message.round
-                part = {"slot": 0, "dense": {"float64": bytes(8 * 20)}}
+                part = {"slot": 0, "values": bytes(8 * 20)}
                 reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
                 device.send(request(reply=reply))
         server.finish()

@@ -10,15 +10,15 @@ import pytest
 from cluster import PATIENCE_S
 from numpy.typing import NDArray
 from parity import compare_engines
+from samples import close_with
 
 from comlad.attacks import ATTACKS
-from comlad.compression import Dense
 from comlad.devices import device_messages, local_group
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._softmax_regression import SoftmaxObjective
-from comlad.rounds import close_round, initial_state, plan_round
+from comlad.rounds import initial_state, plan_round
 
 pytestmark = pytest.mark.integration
 
@@ -104,7 +104,7 @@ def test_attacks_send_float32(kind: str) -> None:
     payloads, _ = device_messages(group, plan.assignment_for(range(6)), {})
 
     for payload in payloads:
-        if isinstance(payload, Dense) and isinstance(payload.values, np.ndarray):
+        if payload is not None:
             assert payload.values.dtype == np.float32
 
 
@@ -114,7 +114,7 @@ def test_the_server_keeps_its_model_in_float64() -> None:
     plan = plan_round(experiment, state)
     payloads, _ = device_messages(local_group(experiment), plan.assignment_for(range(6)), {})
 
-    state, _ = close_round(experiment, plan, state, dict(enumerate(payloads)))  # type: ignore[arg-type]
+    state, _ = close_with(experiment, plan, state, dict(enumerate(payloads)))  # type: ignore[arg-type]
 
     assert state.model.dtype == np.float64
     assert (state.model != state.model.astype(np.float32)).any()

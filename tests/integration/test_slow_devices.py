@@ -66,5 +66,5 @@ def test_a_device_may_reply_to_all_rounds_that_it_missed(tmp_path: Path) -> None
 
 
 def answer(stream: Stranger, asked: Any) -> None:
-    part = {"slot": 0, "dense": {"float64": bytes(8 * Q)}}
+    part = {"slot": 0, "values": bytes(8 * Q)}
     stream.send(request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}))

@@ -1,11 +1,14 @@
 """The server's estimator state of a device, sent to a process that has lost its own."""
 
 import time
+from contextlib import nullcontext
 from dataclasses import replace
+from itertools import count
 
 import numpy as np
 import pytest
-from samples import small
+from reply_samples import reply_to
+from samples import small, sparse_payload
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import Devices
@@ -105,41 +108,33 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
     """With [devices] per_round a run may wait for more devices while some are connected."""
     connections, _, (stream,) = connect((1,))
     connections.ready.add(stream)
-    reply = bytes(2**15)  # too long to wait for others
     if is_late:
         stream.rejections.round_sent()
     connections.close()
 
-    connections.receive(stream, reply)
-
-    assert connections.ready == ({stream} if is_late else set())
+    with nullcontext() if is_late else pytest.raises(MessageError, match=r"^no round is open$"):
+        connections.receive(stream, b"")
 
 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     connections, opened, (both, one) = connect((0, 2), (1,))
     opened.measures_replies = True
-    now = 0
-
-    def clock() -> int:
-        nonlocal now
-        now += 10**9
-        return now
-
-    monkeypatch.setattr(time, "perf_counter_ns", clock)
-    monkeypatch.setattr(connections, "receive_waiting", lambda: None)
+    monkeypatch.setattr(time, "perf_counter", count().__next__)
+    monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
     connections.open(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
-        connections.receive(stream, bytes(2**15))
+        connections.receive(stream, b"")
     opened.replies.reject(1, "too long")
-    connections.receive(one, bytes(2**15))
+    connections.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
 
 
-def test_measures_no_time_in_other_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measures_no_time_in_other_rounds() -> None:
     connections, opened, (stream,) = connect((0,))
-    monkeypatch.setattr(connections, "receive_waiting", lambda: None)
 
-    connections.receive(stream, bytes(2**15))
+    connections.receive(
+        stream, reply_to(opened.plan, [sparse_payload(6, np.arange(2), np.ones(2, np.float32))])
+    )
 
     assert opened.reply_seconds == {}

@@ -2,6 +2,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -11,24 +12,12 @@ from comlad.runs import Traffic
 from comlad_server import _link
 from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
-from comlad_server._tcp import NO_TRAFFIC, find_connection
+from comlad_server._tcp import find_connection
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
 
 
 async def write(_: bytes) -> None: ...
-
-
-class FakeConnection:
-    """The counter of a connection; the name of its interface stands for the server's address."""
-
-    def __init__(self, interface: str) -> None:
-        self.addresses = (interface, "192.0.2.1")
-
-    def read(self) -> bytes:
-        return NO_TRAFFIC
-
-    def close(self) -> None: ...
 
 
 class Counters(dict[str, Traffic]):
@@ -49,7 +38,7 @@ def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
 
 def stream(interface: str, *devices: int) -> Stream:
     stream = Stream(devices, write)
-    stream.tcp = FakeConnection(interface)
+    stream.tcp = Mock(addresses=(interface, "192.0.2.1"))  # the name stands for its address
     return stream
 
 

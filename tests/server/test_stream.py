@@ -2,6 +2,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import numpy as np
+from reply_samples import messages_to
 
 from comlad.experiment import Downlink
 from comlad.rounds import RoundPlan
@@ -57,7 +58,7 @@ def run(scene: Callable[[Stream, Peer], Awaitable[None]]) -> None:
     asyncio.run(play())
 
 
-MESSAGES = len(list(broadcast(1).messages((0,))))
+MESSAGES = len(list(messages_to(broadcast(1), (0,))))
 counted = ByteCount(1)
 
 
@@ -79,7 +80,7 @@ def test_drops_a_half_sent_round_for_a_newer_one() -> None:
     run(scene)
 
     whole = ByteCount(1)
-    broadcast(2).count_bytes(whole, [(0,)])
+    broadcast(2).count_simulated([(0,)], [], whole)
     assert second.totals() == whole.totals()
 
 

@@ -38,7 +38,7 @@ class View:
             fixed tasks the server sends no other data. With [local] steps, its gradients are what
             honest devices send in their place.
         coding: The gradient code.
-        compressor: The compressor of honest devices.
+        compressor: The compressor of the device's honest message in this round.
         compress: Compresses a vector with the random draws of the device's honest message; they
             are the same in every call.
         generator: Creates `rng`, when it is first used.
@@ -124,8 +124,8 @@ class Attack(Protocol):
     def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:
         """The message of a Byzantine device; must not change the arrays of `view`.
 
-        A vector of shape (width,) replaces `view.honest` and is compressed in the same way. A
-        payload is sent as it is. None: no reply; the server waits for it until the deadline.
+        A vector of shape (width,) replaces `view.honest` and is compressed in the same way. The
+        bytes of a payload are sent. None: no reply; the server waits for it until the deadline.
         """
 
 
@@ -149,7 +149,7 @@ class ReportsNoEffect(Protocol):
 class ScalesOwnVector(Protocol):
     """An attack that multiplies the device's own honest vector by a number.
 
-    A simulation then computes the messages of all Byzantine devices at once.
+    It needs no `View`, and only the coordinates that the device sends.
     """
 
     @property

@@ -1,20 +1,15 @@
 """Payloads of quantizers with a false range."""
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.compression import (
-    Payload,
-    QsgdValues,
-    SignValues,
-    TernaryValues,
-    TwoLevelValues,
-    Values,
-)
+from comlad.compression import Payload, chain_stages
 from comlad.config import require
+from comlad.errors import MessageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,20 +41,15 @@ class QuantizerRange:
         return "factor = 1: the honest vector is sent; must be above 1, for example 1000"
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload:
+        quantizer = chain_stages(view.compressor)[-1]
+        if not (count := getattr(quantizer, "scale_count", 0)):
+            vector = view.honest.copy()
+            vector[np.abs(vector).argmax()] *= self.factor
+            return vector
         payload = view.compress(view.honest)
-        if (values := self._scaled(payload.values)) is not None:
-            return replace(payload, values=values)
-        vector = view.honest.copy()
-        vector[np.abs(vector).argmax()] *= self.factor
-        return vector
-
-    def _scaled(self, values: Values) -> Values | None:
-        match values:
-            case TwoLevelValues(low, high):
-                return replace(values, low=self.factor * low, high=self.factor * high)
-            case QsgdValues(norm):
-                return replace(values, norm=self.factor * norm)
-            case TernaryValues(scale) | SignValues(scale):
-                return replace(values, scale=self.factor * scale)
-            case _:
-                return None
+        scales = self.factor * np.frombuffer(payload.value_bytes, "<f8", count)
+        data = scales.astype("<f8").tobytes() + payload.value_bytes[scales.nbytes :]
+        values = payload.values
+        with suppress(MessageError):  # then the server rejects it, and its values do not matter
+            values = quantizer.read(data, b"", len(values), None).values
+        return replace(payload, values=values, value_bytes=data)

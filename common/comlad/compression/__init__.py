@@ -1,17 +1,10 @@
-"""Compressors C(·) of the devices' vectors, and the payloads that they produce."""
+"""Compressors C(·) of the devices' vectors, and the payloads that they write and read."""
 
 from comlad.compression._chain import Chain, chain_compressors, chain_stages
 from comlad.compression._float_types import ValueType
 from comlad.compression._identity import Identity
 from comlad.compression._natural import Natural
-from comlad.compression._payloads import (
-    Dense,
-    Masked,
-    Payload,
-    PayloadRows,
-    Sparse,
-    require_finite,
-)
+from comlad.compression._payload import Buffer, Payload
 from comlad.compression._protocol import (
     Compressor,
     DataIndependentSparsifier,
@@ -19,80 +12,53 @@ from comlad.compression._protocol import (
     HasErrorBounds,
     MaskScope,
     Preserved,
-    RowCompressor,
     Sparsifier,
     SupportsMask,
+    mask_for,
     mask_scope,
+    matches_its_bytes,
     preserved_structure,
 )
 from comlad.compression._qsgd import Qsgd
 from comlad.compression._random_sparsification import RandomSparsification
+from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
 from comlad.compression._scaled_sign import ScaledSign
-from comlad.compression._sparsity import IndexCodec, rice_parameter
 from comlad.compression._stochastic_quantization import StochasticQuantization
 from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK
-from comlad.compression._values import (
-    FLOAT16_EXPONENTS,
-    MAX_LEVELS,
-    Bfloat16Values,
-    Float16Values,
-    Floats,
-    NaturalValues,
-    QsgdValues,
-    Quantized,
-    SignValues,
-    TernaryValues,
-    TwoLevelValues,
-    Values,
-)
 from comlad.registry import Registry
 
 __all__ = [
     "COMPRESSORS",
-    "FLOAT16_EXPONENTS",
-    "MAX_LEVELS",
-    "Bfloat16Values",
+    "Buffer",
     "Chain",
     "Compressor",
     "DataIndependentSparsifier",
-    "Dense",
     "Draws",
-    "Float16Values",
-    "Floats",
     "HasErrorBounds",
     "Identity",
-    "IndexCodec",
     "MaskScope",
-    "Masked",
     "Natural",
-    "NaturalValues",
     "Payload",
-    "PayloadRows",
     "Preserved",
     "Qsgd",
-    "QsgdValues",
-    "Quantized",
     "RandomSparsification",
-    "RowCompressor",
     "ScaledSign",
-    "SignValues",
-    "Sparse",
     "Sparsifier",
     "StochasticQuantization",
     "SupportsMask",
     "TernGrad",
-    "TernaryValues",
     "TopK",
-    "TwoLevelValues",
     "ValueType",
-    "Values",
     "chain_compressors",
     "chain_stages",
+    "decode_indices",
+    "encode_indices",
+    "mask_for",
     "mask_scope",
+    "matches_its_bytes",
+    "max_index_bytes",
     "preserved_structure",
-    "require_finite",
-    "rice_parameter",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

@@ -1,15 +1,14 @@
 """Two-stage compression: a sparsifier, then a compressor for the kept values."""
 
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES
-from comlad.compression._payloads import Dense, Masked, Payload, Sparse
+from comlad.compression._payload import Buffer, Indices, Payload
 from comlad.compression._protocol import (
     Compressor,
     Draws,
@@ -25,7 +24,7 @@ from comlad.compression._protocol import (
 from comlad.compression._random_sparsification import RandomSparsification
 from comlad.compression._top_k import TopK
 from comlad.config import error_context, invalid
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError
 
 # From the weakest to the strongest.
 _PRESERVED: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
@@ -62,7 +61,7 @@ class Chain:
     def parts(self) -> int:
         return cast("SupportsMask", self.first).parts
 
-    def mask(self, dimension: int, key: bytes) -> NDArray[np.int64]:
+    def mask(self, dimension: int, key: bytes) -> Indices:
         return cast("SupportsMask", self.first).mask(dimension, key)
 
     def check(self, dimension: int) -> None:
@@ -71,29 +70,21 @@ class Chain:
         with error_context("stage 2"):
             self.second.check(self.first.kept_count(dimension))
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Sparse:
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         sparse = self.first.compress(vector, draws)
-        dense = self.second.compress(sparse.floats(), draws)
-        if not (isinstance(sparse, Sparse) and isinstance(dense, Dense)):
-            raise ConfigError(
-                f"{self.first} and {self.second} gave {type(sparse).__name__} and "
-                f"{type(dense).__name__} payloads: must be Sparse and Dense"
-            )
-        return replace(sparse, values=dense.values)
+        dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
+        if sparse.indices is None or dense.indices is not None:
+            requirement = "the payload of the first must have indices, that of the second none"
+            raise ConfigError(f"{self.first} and {self.second}: {requirement}")
+        return Payload(dense.values, dense.value_bytes, sparse.indices, sparse.index_bytes)
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        count = self.first.kept_count(dimension)
-        expected = Sparse if self.mask_scope == "none" else Masked
-        if type(payload) is expected and len(payload.values) == count:
-            with suppress(MessageError):
-                return self.second.check_payload(Dense(payload.values), count)
-        raise MessageError(
-            f"{payload.describe()}: must be {expected.__name__.lower()}, "
-            f"{count} values as {self.second} makes them"
-        )
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        dense = self.second.read(values, b"", self.first.kept_count(dimension), None)
+        kept = self.first.read_indices(indices, dimension, mask)
+        return Payload(dense.values, values, kept, indices)
 
-    def max_payload_bytes(self, dimension: int) -> int:
-        values = self.second.max_payload_bytes(self.first.kept_count(dimension))
+    def max_bytes(self, dimension: int) -> int:
+        values = self.second.max_bytes(self.first.kept_count(dimension))
         return self.first.max_index_bytes(dimension) + values
 
     def delta(self, dimension: int) -> float | None:
@@ -117,7 +108,7 @@ class Chain:
         if isinstance(self.second, HasErrorBounds):
             values = self.second.bits(count)
         else:
-            values = 8 * self.second.max_payload_bytes(count)
+            values = 8 * self.second.max_bytes(count)
         return self.first.index_bits(dimension) + values
 
 

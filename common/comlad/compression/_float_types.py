@@ -7,86 +7,122 @@ number is drawn per value. All steps are exact, except that a probability is a m
 2^-53, as the random numbers are.
 """
 
-from math import frexp, isfinite
-from typing import Literal
+from math import frexp, isfinite, ldexp
+from typing import Any, Literal
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.compression._packing import largest_magnitude
+from comlad.compression._payload import Buffer, Payload
 from comlad.compression._protocol import Draws, Preserved
-from comlad.compression._values import FLOAT16_EXPONENTS, Bfloat16Values, Float16Values, Values
+from comlad.errors import MessageError
 
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]
 TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 
-_WIDTHS: dict[ValueType, int] = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2}
-_EXPONENT_BYTES = 2
-# Number of significant bits, and exponent of the smallest positive number.
-_FLOAT16, _BFLOAT16 = (11, -24), (8, -133)
+# To copy so many bytes takes less time than to make a view of them.
+_SHORT_BYTES = 2**12
 
 
-def round_values(vector: NDArray[np.float64], values: ValueType, draws: Draws) -> Values:
-    """Round a vector to a type: to the nearest float32, or stochastically to two bytes."""
-    match values:
-        case "float16":
-            return to_float16(vector, draws.rng)
-        case "bfloat16":
-            return to_bfloat16(vector, draws.rng)
-        case _:
-            return vector.astype(values)
+class _Floats:
+    """float64, or the nearest float32, whose rounding error is ignored in δ."""
+
+    delta = 0.0
+
+    def __init__(self, dtype: str, preserves: Preserved) -> None:
+        self._dtype, self.preserves = np.dtype(dtype), preserves
+
+    def size(self, count: int) -> int:
+        return count * self._dtype.itemsize
+
+    def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        values = np.ascontiguousarray(vector, self._dtype)
+        is_short = values.nbytes <= _SHORT_BYTES
+        return Payload(values, values.tobytes() if is_short else values.view(np.uint8).data)
+
+    def read(self, data: Buffer) -> NDArray[Any]:
+        return np.frombuffer(data, self._dtype)
 
 
-def preserved_by_rounding(values: ValueType) -> Preserved:
-    """What `round_values` preserves in a round, see `Preserved`."""
-    if values in TWO_BYTE_TYPES:
-        return "nothing"
-    return "linearity" if values == "float64" else "equality"
+class _Float16:
+    """Values h · 2^e: an int16 e, then float16 numbers h, the largest |h| from 2^14 to 2^15.
 
-
-def value_bytes(values: ValueType, count: int) -> int:
-    """Size of `count` values, including the common exponent of float16."""
-    return count * _WIDTHS[values] + (_EXPONENT_BYTES if values == "float16" else 0)
-
-
-def rounding_delta(values: ValueType) -> float:
-    """δ of stochastic rounding; 0 for float32, whose rounding is ignored.
-
-    That of bfloat16 holds for vectors without values below 2^-126, except 0.
+    δ holds for fewer than 2^45 values: the spacing is 2^-10 of the power of two below a value, or
+    at most 2^-38 of the largest value. Values from 65 504 · 2^1008 up, just below the largest
+    float64, can overflow.
     """
-    return {"float16": 2.0**-22, "bfloat16": 2.0**-16}.get(values, 0.0)
+
+    delta = 2.0**-22
+    preserves: Preserved = "nothing"
+    # With the lowest e, the smallest float16 becomes the smallest float64; with the highest, the
+    # largest one still fits into a float64.
+    _LOWEST, _HIGHEST = -1050, 1008
+
+    def size(self, count: int) -> int:
+        return 2 + 2 * count
+
+    def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        largest, exponent = float(np.abs(vector).max()), 0
+        if isfinite(largest):
+            if largest:
+                exponent = min(max(frexp(largest)[1] - 15, self._LOWEST), self._HIGHEST)
+            multiples, exponents = _round_stochastically(vector, draws.rng, 11, exponent - 24)
+            exponents -= exponent
+            halves = np.ldexp(multiples, exponents, out=multiples).astype("<f2")
+        else:
+            halves = np.full(len(vector), np.nan, "<f2")
+        data = exponent.to_bytes(2, "little", signed=True) + halves.tobytes()
+        return Payload(halves.astype(np.float64) * ldexp(1, exponent), data)
+
+    def read(self, data: Buffer) -> NDArray[Any]:
+        exponent = int.from_bytes(data[:2], "little", signed=True)
+        if not self._LOWEST <= exponent <= self._HIGHEST:
+            raise MessageError(f"{exponent} as exponent: must be {self._LOWEST} to {self._HIGHEST}")
+        halves = np.frombuffer(data, "<f2", offset=2)
+        largest = float(np.uint16(largest_magnitude(halves.view("<u2"), 16)).view(np.float16))
+        if not isfinite(largest):
+            raise MessageError(f"{largest} as a value: must be finite")
+        if not largest and exponent:
+            raise MessageError(f"{exponent} as exponent of zeros only: must be 0")
+        is_small = 0 < largest < 2**14 and exponent > self._LOWEST
+        if is_small or (largest > 2**15 and exponent < self._HIGHEST):
+            raise MessageError(f"{largest} as the largest magnitude: must be from 2^14 to 2^15")
+        return halves.astype(np.float64) * ldexp(1, exponent)
 
 
-def to_float16(vector: NDArray[np.float64], rng: Generator) -> Float16Values:
-    """Round a vector to float16 with a common exponent.
+class _Bfloat16:
+    """The upper half of a float32 for each value.
 
-    E‖C(g) − g‖² ≤ 2^-22 ‖g‖² for fewer than 2^45 values: the spacing is 2^-10 of the power of
-    two below a value, or at most 2^-38 of the largest value. The result is not finite if the
-    vector is not; values from 65 504 · 2^1008 up, just below the largest float64, can
-    overflow.
+    δ holds if no value except 0 is below 2^-126: the spacing is 2^-7 of the power of two below a
+    value, but at least 2^-133. Values above the largest bfloat16, just below 2^128, can overflow.
     """
-    largest = float(np.abs(vector).max())
-    if not isfinite(largest):
-        return Float16Values(0, np.full(len(vector), np.nan, np.float16))
-    _, above = frexp(largest)
-    exponent = min(max(above - 15, FLOAT16_EXPONENTS[0]), FLOAT16_EXPONENTS[-1]) if largest else 0
-    significant, smallest = _FLOAT16
-    multiples, exponents = _round_stochastically(vector, rng, significant, smallest + exponent)
-    exponents -= exponent
-    halves = np.ldexp(multiples, exponents, out=multiples)
-    return Float16Values(exponent, halves.astype(np.float16))
+
+    delta = 2.0**-16
+    preserves: Preserved = "nothing"
+
+    def size(self, count: int) -> int:
+        return 2 * count
+
+    def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        multiples, exponents = _round_stochastically(vector, draws.rng, 8, -133)
+        values = np.ldexp(multiples, exponents, out=multiples).astype(np.float32)
+        return Payload(values, (values.view(np.uint32) >> 16).astype("<u2").tobytes())
+
+    def read(self, data: Buffer) -> NDArray[Any]:
+        codes = np.frombuffer(data, "<u2")
+        largest_magnitude(codes, 16)  # rejects −0
+        return (codes.astype(np.uint32) << 16).view(np.float32)
 
 
-def to_bfloat16(vector: NDArray[np.float64], rng: Generator) -> Bfloat16Values:
-    """Round a vector to bfloat16.
-
-    E‖C(g) − g‖² ≤ 2^-16 ‖g‖² if no value except 0 is below 2^-126: the spacing is 2^-7 of
-    the power of two below a value, but at least 2^-133. Values above the largest bfloat16,
-    just below 2^128, can overflow, and from 2^128 on they do.
-    """
-    multiples, exponents = _round_stochastically(vector, rng, *_BFLOAT16)
-    floats = np.ldexp(multiples, exponents, out=multiples).astype(np.float32)
-    return Bfloat16Values((floats.view(np.uint32) >> np.uint32(16)).astype(np.uint16))
+# Each type has the `size` of so many values, rounds and `write`s them, and `read`s that many bytes.
+FLOAT_TYPES: dict[ValueType, _Floats | _Float16 | _Bfloat16] = {
+    "float64": _Floats("<f8", "linearity"),
+    "float32": _Floats("<f4", "equality"),
+    "float16": _Float16(),
+    "bfloat16": _Bfloat16(),
+}
 
 
 def _round_stochastically(

@@ -1,21 +1,13 @@
 """No compression, or rounding to a shorter type."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._float_types import (
-    TWO_BYTE_TYPES,
-    ValueType,
-    preserved_by_rounding,
-    round_values,
-    rounding_delta,
-    value_bytes,
-)
-from comlad.compression._payloads import Dense, Payload, PayloadRows, require_format
+from comlad.compression._float_types import FLOAT_TYPES, ValueType
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, Preserved
 
 
@@ -36,42 +28,35 @@ class Identity:
 
     values: ValueType | None = None
 
-    @property
-    def _type(self) -> ValueType:
-        return "float64" if self.values is None else self.values
-
     def with_type(self, dtype: "np.dtype[Any]") -> "Identity":
         """The compressor that sends values in this type unless it has another."""
         if self.values is not None:
             return self
-        return Identity("float32" if dtype == np.float32 else "float64")
+        return replace(self, values="float32" if dtype == np.float32 else "float64")
 
     @property
     def preserves(self) -> Preserved:
-        return preserved_by_rounding(self._type)
+        return FLOAT_TYPES[self.values or "float64"].preserves
 
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
-    def compress(self, vector: NDArray[Any], draws: Draws) -> Dense:
-        return Dense(round_values(vector, self._type, draws))
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        return FLOAT_TYPES[self.values or "float64"].write(vector, draws)
 
-    def compress_rows(self, vectors: NDArray[Any], draws: Iterable[Draws]) -> Sequence[Payload]:
-        if self._type in TWO_BYTE_TYPES:
-            return [self.compress(*each) for each in zip(vectors, draws, strict=True)]
-        return PayloadRows(vectors.shape[1], vectors.astype(self._type, copy=False))
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        floats = FLOAT_TYPES[self.values or "float64"]
+        require_sizes(values, indices, floats.size(dimension))
+        return Payload(floats.read(values), values)
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        require_format(payload, f"dense {self._type}, {dimension} values")
-
-    def max_payload_bytes(self, dimension: int) -> int:
-        return value_bytes(self._type, dimension)
+    def max_bytes(self, dimension: int) -> int:
+        return FLOAT_TYPES[self.values or "float64"].size(dimension)
 
     def delta(self, dimension: int) -> float:
-        return rounding_delta(self._type)
+        return FLOAT_TYPES[self.values or "float64"].delta
 
     def alpha(self, dimension: int) -> float:
         return 1 - self.delta(dimension)
 
     def bits(self, dimension: int) -> float:
-        return 8.0 * self.max_payload_bytes(dimension)
+        return 8.0 * self.max_bytes(dimension)

@@ -6,9 +6,9 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payloads import Dense, Payload, require_format
+from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, alpha_from_delta
-from comlad.compression._values import NaturalValues
 
 # Bits of sign and exponent, and the smallest and the largest exponent of a power of two.
 _FORMATS: dict[str, tuple[int, int, int]] = {
@@ -38,7 +38,7 @@ class Natural:
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Dense:
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         _, smallest, largest = _FORMATS[self.values]
         magnitudes = np.abs(vector.astype(np.float64, copy=False))
         too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
@@ -50,13 +50,18 @@ class Natural:
         small = magnitudes < 2.0**smallest
         powers[small] = (uniforms[small] < np.ldexp(magnitudes[small], -smallest)) * 2.0**smallest
         powers[too_large] = np.inf
-        signed = np.copysign(powers, vector) + 0.0  # −0 becomes 0
-        return Dense(NaturalValues(signed.astype(self.values)))
+        values = (np.copysign(powers, vector) + 0.0).astype(self.values)  # −0 becomes 0
+        codes = values.view(f"u{values.itemsize}") >> 8 * values.itemsize - self._width
+        return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        require_format(payload, f"dense natural {self.values}, {dimension} values")
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_sizes(values, indices, self.max_bytes(dimension))
+        codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.values).itemsize
+        largest_magnitude(codes, self._width)  # rejects −0
+        floats = codes.astype(f"u{size}") << 8 * size - self._width
+        return Payload(floats.view(self.values), values)
 
-    def max_payload_bytes(self, dimension: int) -> int:
+    def max_bytes(self, dimension: int) -> int:
         return -(-dimension * self._width // 8)
 
     def delta(self, dimension: int) -> float:

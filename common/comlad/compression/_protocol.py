@@ -1,13 +1,13 @@
 """Interface of compressors, and optional interfaces: error bounds, masks, sparsifiers."""
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Literal, Protocol, runtime_checkable
+from collections.abc import Callable
+from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._payloads import Payload
+from comlad.compression._payload import Buffer, Indices, Payload
 
 # Which coordinates the server chooses: none, those of each device, or the same for all devices.
 MaskScope = Literal["none", "device", "round"]
@@ -40,36 +40,39 @@ class Draws:
 
 
 class Compressor(Protocol):
-    """A configured compressor C: a frozen dataclass whose fields are its parameters."""
+    """A configured compressor C: a frozen dataclass whose fields are its parameters.
+
+    It defines the bytes of its payloads. They do not describe their format, since device and server
+    have the same compressor. A quantizer whose values begin with float64 scales, such as a norm,
+    may have their number as `scale_count`, for the attack quantizer-range.
+    """
 
     def check(self, dimension: int) -> None:
         """Raise ConfigError if vectors of length Q = `dimension` cannot be compressed."""
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        """Compute C(vector); `vector`, float64 or float32, has shape (Q,) and is not modified."""
+        """Compute C(vector); `vector`, float64 or float32, has shape (Q,) and is not modified.
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        """Raise MessageError unless an honest device could send this for a vector of length Q.
-
-        The payload is well formed; checked are its kind, its value type and its number of
-        values. Floats themselves must not matter: once a payload is valid, others with as many
-        floats of the same kind and type are not checked.
+        The payload may share memory with `vector`. `read` must find its numbers in its bytes.
         """
 
-    def max_payload_bytes(self, dimension: int) -> int:
-        """Largest size of the payload of a vector of length Q."""
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        """Check and decode the bytes of a payload, which may come from an attacker.
 
+        Values may be infinite or NaN: the server rejects these, whatever the compressor.
 
-@runtime_checkable
-class RowCompressor(Compressor, Protocol):
-    """A compressor that compresses several short vectors faster together than one by one."""
+        Args:
+            values: `Payload.value_bytes` as received.
+            indices: `Payload.index_bytes` as received.
+            dimension: Q.
+            mask: The coordinates that the server chose (`SupportsMask`); None if it chose none.
 
-    def compress_rows(self, vectors: NDArray[Any], draws: Iterable[Draws]) -> Sequence[Payload]:
-        """Compress each row with its own draws, to the same bits as `compress`.
-
-        The draws of a row must be finished before those of the next one begin: they may share a
-        generator. `PayloadRows` may contain `vectors` itself.
+        Raises:
+            MessageError: The bytes are not in the format of `compress`.
         """
+
+    def max_bytes(self, dimension: int) -> int:
+        """The largest number of bytes of values and indices, for a vector of length Q."""
 
 
 @runtime_checkable
@@ -101,7 +104,7 @@ class SupportsMask(Protocol):
     def parts(self) -> int:
         """Number of equal parts of a vector; the same coordinates of each part are kept."""
 
-    def mask(self, dimension: int, key: bytes) -> NDArray[np.int64]:
+    def mask(self, dimension: int, key: bytes) -> Indices:
         """Indices of the coordinates that a mask key selects, ascending."""
 
 
@@ -111,6 +114,9 @@ class Sparsifier(Compressor, Protocol):
 
     def kept_count(self, dimension: int) -> int:
         """Number of kept coordinates."""
+
+    def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
+        """Check and decode the indices of a payload, as `read` does."""
 
     def index_bits(self, dimension: int) -> float:
         """Entropy of the kept indices in bits; 0 if the server chose them."""
@@ -126,11 +132,11 @@ class DataIndependentSparsifier(Protocol):
     `compress_kept(len(vector), indices, vector[indices], draws)`.
     """
 
-    def draw_indices(self, dimension: int, draws: Draws) -> NDArray[np.int64]:
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         """The indices of the kept coordinates, ascending."""
 
     def compress_kept(
-        self, dimension: int, indices: NDArray[np.int64], values: NDArray[Any], draws: Draws
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
     ) -> Payload:
         """The payload of a vector that has these values at the drawn indices."""
 
@@ -154,6 +160,25 @@ def mask_scope(compressor: Compressor) -> MaskScope:
     # Called in every round, for which isinstance with a protocol is too slow.
     scope: MaskScope = getattr(compressor, "mask_scope", "none")
     return scope
+
+
+def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | None:
+    """The coordinates that the server chose by a mask key; None if the compressor uses no mask."""
+    if mask_scope(compressor) == "none":
+        return None
+    return cast("SupportsMask", compressor).mask(dimension, key)
+
+
+def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, key: bytes) -> bool:
+    """Check that the server reads a payload's numbers from its bytes, with this mask key.
+
+    Raises:
+        MessageError: It cannot read them.
+    """
+    mask = mask_for(compressor, dimension, key)
+    read = compressor.read(payload.value_bytes, payload.index_bytes, dimension, mask)
+    has_indices = np.array_equal(np.asarray(read.indices), np.asarray(payload.indices))
+    return has_indices and np.array_equal(read.values, payload.values, equal_nan=True)
 
 
 def alpha_from_delta(delta: float | None) -> float | None:

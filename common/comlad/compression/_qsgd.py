@@ -2,14 +2,26 @@
 
 from dataclasses import dataclass
 from math import inf, sqrt
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payloads import Dense, Payload, require_format
+from comlad.compression._packing import (
+    largest_magnitude,
+    pack_codes,
+    pack_scales,
+    require_zeros,
+    unpack_codes,
+    unpack_scale,
+)
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, alpha_from_delta
-from comlad.compression._values import MAX_LEVELS, QsgdValues
 from comlad.config import require
+from comlad.errors import MessageError
+
+# With more levels a value would take more than half of a float32.
+MAX_LEVELS = 2**16 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +41,8 @@ class Qsgd:
         levels: s, from 1 to 65 535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
     """
 
+    scale_count: ClassVar[int] = 1
+
     levels: int
 
     def __post_init__(self) -> None:
@@ -38,23 +52,36 @@ class Qsgd:
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Dense:
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         largest = float(magnitudes.max())
         if not 0 < largest < inf:  # zero, or not finite, which the server rejects
-            return Dense(QsgdValues(largest, self.levels, np.zeros(len(vector), np.int32)))
+            return self._payload(largest, np.zeros(len(vector), np.int32))
         magnitudes /= largest  # so that no square overflows or vanishes
         norm = sqrt((magnitudes * magnitudes).sum())
         ratios = magnitudes / norm * self.levels
         multiples = np.floor(ratios)
         multiples += draws.rng.random(len(vector)) < ratios - multiples
-        multiples = np.copysign(multiples, vector).astype(np.int32)
-        return Dense(QsgdValues(largest * norm, self.levels, multiples))
+        return self._payload(largest * norm, np.copysign(multiples, vector).astype(np.int32))
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        require_format(payload, f"dense qsgd of {self.levels} levels, {dimension} values")
+    def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
+        """The norm, then for each value ℓ, with a bit above it if the value is negative."""
+        codes = np.abs(multiples) | (multiples < 0).astype(np.int32) << self._width - 1
+        data = pack_scales(norm) + pack_codes(codes, self._width)
+        return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
 
-    def max_payload_bytes(self, dimension: int) -> int:
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_sizes(values, indices, self.max_bytes(dimension))
+        norm, codes = unpack_scale(values, "norm"), unpack_codes(values[8:], dimension, self._width)
+        if (largest := largest_magnitude(codes, self._width)) > self.levels:
+            raise MessageError(f"{largest} of {self.levels} levels: must be at most as many")
+        if not norm:
+            require_zeros(codes, "norm = 0")
+        sign, signed = 1 << self._width - 1, codes.view(np.int32)
+        multiples = np.where(signed < sign, signed, sign - signed)
+        return Payload(norm * (multiples / self.levels), values)
+
+    def max_bytes(self, dimension: int) -> int:
         return 8 + -(-dimension * self._width // 8)
 
     def delta(self, dimension: int) -> float:

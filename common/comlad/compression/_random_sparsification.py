@@ -1,38 +1,23 @@
 """Random sparsification (Rand-k)."""
 
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._float_types import (
-    TWO_BYTE_TYPES,
-    ValueType,
-    preserved_by_rounding,
-    round_values,
-    rounding_delta,
-    value_bytes,
-)
-from comlad.compression._payloads import Masked, Payload, PayloadRows, Sparse, require_format
+from comlad.compression._float_types import FLOAT_TYPES, ValueType
+from comlad.compression._payload import Indices, Payload
 from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
-from comlad.compression._random_subsets import SHORT, draw_subset, draw_subsets, keyed_subset
-from comlad.compression._sparsity import (
-    IndexCodec,
-    check_keep,
-    check_kept_count,
-    kept_count,
-    max_index_bytes,
-    subset_bits,
-)
+from comlad.compression._random_subsets import draw_subset, keyed_subset
+from comlad.compression._sparsity import BaseSparsifier, check_keep, kept_count
 from comlad.config import require
 
 _MASK_SCOPES: dict[str, MaskScope] = {"seeded": "device", "common": "round"}
 
 
 @dataclass(frozen=True, slots=True)
-class RandomSparsification:
+class RandomSparsification(BaseSparsifier):
     """Random sparsification, Rand-k: Q̂ uniformly drawn coordinates times Q/Q̂ (LAD, Section V).
 
     Unbiased, with E‖C(g) − g‖² = (Q/Q̂ − 1) ‖g‖². With scaled = false the factor Q/Q̂ is left
@@ -50,10 +35,9 @@ class RandomSparsification:
 
     Args:
         keep: Q̂, the number of coordinates kept, or a fraction of Q.
-        index: How the server learns the indices. Encoded by the device: "gaps", the
-            differences between ascending indices; "bitmap"; "rice", a Rice code of the gaps;
-            or "auto", the shortest of these. Chosen by the server: "seeded", for each device;
-            "common", the same for all devices of a round.
+        index: How the server learns the indices. "auto": the device draws them, and sends them in
+            a Rice code. Chosen by the server: "seeded", for each device; "common", the same for
+            all devices of a round.
         values: The type in which values are sent; "float16" and "bfloat16" as in identity.
         parts: Number of parts of equal length into which the vector is divided. The same
             Q̂/parts coordinates are kept in each, for instance in the real and the imaginary
@@ -62,7 +46,7 @@ class RandomSparsification:
     """
 
     keep: int | float
-    index: Literal["auto", "gaps", "bitmap", "rice", "seeded", "common"] = "auto"
+    index: Literal["auto", "seeded", "common"] = "auto"
     values: ValueType = "float32"
     parts: int = 1
     scaled: bool = True
@@ -78,17 +62,8 @@ class RandomSparsification:
         return _MASK_SCOPES.get(self.index, "none")
 
     @property
-    def _codec(self) -> IndexCodec | None:
-        """How the device encodes indices; None if the server chooses them."""
-        match self.index:
-            case "seeded" | "common":
-                return None
-            case codec:
-                return codec
-
-    @property
     def preserves(self) -> Preserved:
-        return preserved_by_rounding(self.values) if self.index == "common" else "nothing"
+        return FLOAT_TYPES[self.values].preserves if self.index == "common" else "nothing"
 
     def kept_count(self, dimension: int) -> int:
         if isinstance(self.keep, int):
@@ -96,73 +71,36 @@ class RandomSparsification:
         return self.parts * kept_count(self.keep, dimension // self.parts)
 
     def check(self, dimension: int) -> None:
-        check_kept_count(self.keep, dimension)
+        BaseSparsifier.check(self, dimension)
         requirement = f"must divide {dimension}, the length of the vector, and the kept values"
         divides = dimension % self.parts == self.kept_count(dimension) % self.parts == 0
         require(divides, "parts", self.parts, requirement)
 
-    def mask(self, dimension: int, key: bytes) -> NDArray[np.int64]:
+    def mask(self, dimension: int, key: bytes) -> Indices:
         return keyed_subset(key, dimension, self.kept_count(dimension), self.parts)
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Sparse:
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         indices = self.draw_indices(len(vector), draws)
         return self.compress_kept(len(vector), indices, vector[indices], draws)
 
-    def draw_indices(self, dimension: int, draws: Draws) -> NDArray[np.int64]:
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         if self.index in _MASK_SCOPES:
             return self.mask(dimension, draws.mask_key)
         return draw_subset(draws.rng, dimension, self.kept_count(dimension))
 
     def compress_kept(
-        self, dimension: int, indices: NDArray[np.int64], values: NDArray[Any], draws: Draws
-    ) -> Sparse:
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
+    ) -> Payload:
         if self.scaled:
             values = values * (dimension / len(indices))
-        rounded = round_values(values, self.values, draws)
-        match self.index:
-            case "seeded" | "common":
-                return Masked(dimension, indices, rounded)
-            case codec:
-                return Sparse(dimension, indices, rounded, codec)
-
-    def compress_rows(self, vectors: NDArray[Any], draws: Iterable[Draws]) -> Sequence[Payload]:
-        dimension, codec = vectors.shape[1], self._codec
-        if codec is None or self.values in TWO_BYTE_TYPES or dimension > SHORT:
-            return [self.compress(*each) for each in zip(vectors, draws, strict=True)]
-        kept = self.kept_count(dimension)
-        indices = draw_subsets(draws, dimension, kept)
-        rows = np.arange(len(vectors))[:, None]
-        values = vectors[rows, indices] * (dimension / kept if self.scaled else 1.0)
-        return PayloadRows(dimension, values.astype(self.values), indices, codec)
-
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        kind = "sparse" if self.mask_scope == "none" else "masked"
-        require_format(payload, f"{kind} {self.values}, {self.kept_count(dimension)} values")
-
-    def max_payload_bytes(self, dimension: int) -> int:
-        values = value_bytes(self.values, self.kept_count(dimension))
-        return self.max_index_bytes(dimension) + values
-
-    def max_index_bytes(self, dimension: int) -> int:
-        if (codec := self._codec) is None:
-            return 0
-        return max_index_bytes(codec, dimension, self.kept_count(dimension))
-
-    def index_bits(self, dimension: int) -> float:
-        if self.mask_scope != "none":
-            return 0.0
-        return subset_bits(dimension, self.kept_count(dimension))
+        return self._payload(dimension, indices, values, draws)
 
     def delta(self, dimension: int) -> float | None:
         if not self.scaled:
             return None
-        return dimension / self.kept_count(dimension) * (1 + rounding_delta(self.values)) - 1
+        return dimension / self.kept_count(dimension) * (1 + FLOAT_TYPES[self.values].delta) - 1
 
     def alpha(self, dimension: int) -> float | None:
         if not self.scaled:
-            return self.kept_count(dimension) / dimension * (1 - rounding_delta(self.values))
+            return self.kept_count(dimension) / dimension * (1 - FLOAT_TYPES[self.values].delta)
         return alpha_from_delta(self.delta(dimension))
-
-    def bits(self, dimension: int) -> float:
-        values = value_bytes(self.values, self.kept_count(dimension))
-        return self.index_bits(dimension) + 8 * values

@@ -1,17 +1,15 @@
 """Uniformly random subsets of a vector's coordinates, drawn by a device or from a mask key."""
 
-from collections.abc import Iterable
 from functools import lru_cache
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._protocol import Draws
 from comlad.rng import keyed_numbers
 
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
-SHORT = 256
+_SHORT = 256
 # Below this number of indices, or this fraction of all, sorting them is faster than marking them in
 # a boolean array.
 _FEW, _FEW_OF_ALL = 512, 1 / 8
@@ -19,7 +17,7 @@ _FEW, _FEW_OF_ALL = 512, 1 / 8
 
 def draw_subset(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
     """Draw `count` of `dimension` indices; ascending."""
-    if dimension <= SHORT:
+    if dimension <= _SHORT:
         indices = rng.random(dimension).argpartition(count - 1)[:count]
         indices.sort()
         return indices
@@ -32,22 +30,13 @@ def draw_subset(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]
     return np.flatnonzero(chosen)
 
 
-def draw_subsets(draws: Iterable[Draws], dimension: int, count: int) -> NDArray[np.int64]:
-    """Draw a row of indices for each vector, as `draw_subset` does; `dimension` ≤ `SHORT`."""
-    numbers = np.array([each.rng.random(dimension) for each in draws])
-    indices = numbers.argpartition(count - 1)[:, :count]
-    indices.sort()
-    return indices
-
-
 # The devices of a process, and the server in a simulation, all use the common mask of a round.
 @lru_cache(maxsize=2)
 def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> NDArray[np.int64]:
     """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
 
-    The same indices are chosen in each of `parts` equal parts. The field Round.common_key
-    in proto/comlad/v1/training.proto defines how they are drawn. Time and memory grow with
-    `count`, not with `dimension`, where `count` is small.
+    The same indices are chosen in each of `parts` equal parts. docs/protocol.md defines how
+    they are drawn. Time and memory grow with `count`, not with `dimension`, where `count` is small.
     """
     length = dimension // parts
     chosen = _keyed_indices(key, length, count // parts)

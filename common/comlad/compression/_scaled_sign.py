@@ -2,13 +2,20 @@
 
 from dataclasses import dataclass
 from math import inf
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payloads import Dense, Payload, require_format
+from comlad.compression._packing import (
+    pack_bits,
+    pack_scales,
+    require_zeros,
+    unpack_bits,
+    unpack_scale,
+)
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, Preserved
-from comlad.compression._values import SignValues
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +27,8 @@ class ScaledSign:
     non-zero coordinate. Biased, for methods with error feedback.
     """
 
+    scale_count: ClassVar[int] = 1
+
     @property
     def preserves(self) -> Preserved:
         return "equality"
@@ -27,19 +36,23 @@ class ScaledSign:
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Dense:
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
-        largest = float(magnitudes.max())
-        if not 0 < largest < inf:  # zero, or not finite, which the server rejects
-            return Dense(SignValues(largest, np.zeros(len(vector), bool)))
-        # The sum of the undivided magnitudes could overflow. Tiny ones can give the scale 0.
-        scale = largest * float((magnitudes / largest).mean())
-        return Dense(SignValues(scale, (vector < 0) & (scale > 0)))
+        scale = float(magnitudes.max())
+        if 0 < scale < inf:  # else zero, or not finite, which the server rejects
+            # The sum of the undivided magnitudes could overflow. Tiny ones can give the scale 0.
+            scale *= float((magnitudes / scale).mean())
+        negative = (vector < 0) & (scale > 0)
+        return Payload(np.take([scale, -scale], negative), pack_scales(scale) + pack_bits(negative))
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        require_format(payload, f"dense sign, {dimension} values")
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_sizes(values, indices, self.max_bytes(dimension))
+        scale, negative = unpack_scale(values, "scale"), unpack_bits(values[8:], dimension)
+        if not scale:
+            require_zeros(negative, "scale = 0")
+        return Payload(np.take([scale, -scale], negative), values)
 
-    def max_payload_bytes(self, dimension: int) -> int:
+    def max_bytes(self, dimension: int) -> int:
         return 8 + -(-dimension // 8)
 
     def delta(self, dimension: int) -> float | None:

@@ -1,16 +1,76 @@
-"""Number of coordinates that a sparsifier keeps, and the size of their indices.
-
-The index codes themselves are in `comlad.wire`; proto/comlad/v1/vector.proto defines them.
-"""
+"""The base of sparsifiers: the number of kept coordinates, and the bytes of their payloads."""
 
 from functools import lru_cache
 from math import lgamma, log
-from typing import Literal
+from typing import Any
 
+from numpy.typing import NDArray
+
+from comlad.compression._float_types import FLOAT_TYPES, ValueType
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._protocol import Draws, MaskScope
+from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
 from comlad.config import require
+from comlad.errors import MessageError
 
-# "auto": the shortest of the others for the vector at hand.
-IndexCodec = Literal["auto", "gaps", "bitmap", "rice"]
+
+class BaseSparsifier:
+    """Sends `keep` values as floats, and a Rice code of indices that the server did not choose."""
+
+    __slots__ = ()
+
+    keep: int | float
+    values: ValueType
+
+    @property
+    def mask_scope(self) -> MaskScope:
+        return "none"
+
+    def kept_count(self, dimension: int) -> int:
+        return kept_count(self.keep, dimension)
+
+    def check(self, dimension: int) -> None:
+        requirement = f"must be at most {dimension}, the length of the vector"
+        require(kept_count(self.keep, dimension) <= dimension, "keep", self.keep, requirement)
+
+    def _payload(
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
+    ) -> Payload:
+        """The payload of a vector that has these values at these indices."""
+        rounded = FLOAT_TYPES[self.values].write(values, draws)
+        code = encode_indices(indices, dimension) if self.mask_scope == "none" else b""
+        return Payload(rounded.values, rounded.value_bytes, indices, code)
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        count, floats = self.kept_count(dimension), FLOAT_TYPES[self.values]
+        require_sizes(values, b"", floats.size(count))
+        kept = self.read_indices(indices, dimension, mask)
+        return Payload(floats.read(values), values, kept, indices)
+
+    def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
+        if mask is None:
+            return decode_indices(indices, self.kept_count(dimension), dimension)
+        if indices:
+            raise MessageError(
+                f"{len(indices)} bytes of indices: must be none, the server has them"
+            )
+        return mask
+
+    def max_bytes(self, dimension: int) -> int:
+        values = FLOAT_TYPES[self.values].size(self.kept_count(dimension))
+        return values + self.max_index_bytes(dimension)
+
+    def max_index_bytes(self, dimension: int) -> int:
+        is_sent = self.mask_scope == "none"
+        return max_index_bytes(dimension, self.kept_count(dimension)) if is_sent else 0
+
+    def bits(self, dimension: int) -> float:
+        values = FLOAT_TYPES[self.values].size(self.kept_count(dimension))
+        return self.index_bits(dimension) + 8 * values
+
+    def index_bits(self, dimension: int) -> float:
+        is_sent = self.mask_scope == "none"
+        return subset_bits(dimension, self.kept_count(dimension)) if is_sent else 0.0
 
 
 def check_keep(keep: int | float) -> None:
@@ -22,12 +82,7 @@ def check_keep(keep: int | float) -> None:
         require(0 < keep <= 1, "keep", keep, requirement)
 
 
-def check_kept_count(keep: int | float, dimension: int) -> None:
-    """Raise ConfigError if more than Q coordinates would be kept."""
-    requirement = f"must be at most {dimension}, the length of the vector"
-    require(kept_count(keep, dimension) <= dimension, "keep", keep, requirement)
-
-
+@lru_cache(typed=True)  # asked for with every vector; 1 is one coordinate, and 1.0 all
 def kept_count(keep: int | float, dimension: int) -> int:
     """Number of kept coordinates of a vector of length Q."""
     if isinstance(keep, int):
@@ -39,33 +94,3 @@ def subset_bits(dimension: int, kept: int) -> float:
     """Entropy of a uniformly drawn subset, log₂ of the number of subsets."""
     whole, part, rest = (lgamma(count + 1) for count in (dimension, kept, dimension - kept))
     return (whole - part - rest) / log(2)
-
-
-def max_index_bytes(codec: IndexCodec, dimension: int, kept: int) -> int:
-    """Largest size of `kept` encoded indices; with "auto", any code that fits is accepted."""
-    if codec == "auto":
-        return max(max_index_bytes(each, dimension, kept) for each in ("gaps", "rice"))
-    if codec == "bitmap":
-        return -(-dimension // 8)
-    if codec == "rice":
-        # The gaps, each minus 1, sum to at most Q − k.
-        width = rice_parameter(dimension, kept)
-        return -(-(kept * (1 + width) + (dimension - kept >> width)) // 8)
-    # The gaps sum to at most Q − 1, so at most (Q − 1)/128^j of them need more than j bytes.
-    size, longer = kept, (dimension - 1) // 128
-    while longer:
-        size += min(kept, longer)
-        longer //= 128
-    return size
-
-
-@lru_cache(maxsize=256)  # called several times per vector, mostly with the same arguments
-def rice_parameter(dimension: int, kept: int) -> int:
-    """Number w of low bits of each gap that the Rice code sends unchanged.
-
-    The gaps of a random subset, minus 1, are nearly geometric with mean Q/k − 1, for which
-    the best w is the largest with 2^w ln(Q/(Q − k)) ≤ 2 ln((1 + √5)/2) (Kiely, IPN
-    Progress Report 42-159, 2004). Computed in integers, so that every machine gets the
-    same: 1/ln(Q/(Q − k)) is nearly Q/k − 1/2, and the right-hand side 26/27.
-    """
-    return max(0, (13 * (2 * dimension - kept) // (27 * max(kept, 1))).bit_length() - 1)

@@ -2,15 +2,21 @@
 
 import logging
 from dataclasses import dataclass
-from math import isfinite, nan
-from typing import Literal
+from math import inf, isfinite, nan
+from typing import ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payloads import Dense, Payload, require_format
+from comlad.compression._packing import (
+    pack_bits,
+    pack_scales,
+    require_zeros,
+    unpack_bits,
+    unpack_scale,
+)
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, alpha_from_delta
-from comlad.compression._values import TwoLevelValues
 from comlad.config import require
 from comlad.errors import MessageError
 
@@ -34,6 +40,8 @@ class StochasticQuantization:
             a fixed [a, b].
     """
 
+    scale_count: ClassVar[int] = 2
+
     range: Literal["data"] | tuple[float, ...] = "data"
 
     def __post_init__(self) -> None:
@@ -51,33 +59,33 @@ class StochasticQuantization:
                 list(self.range),
             )
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Dense:
-        none_upper = np.zeros(len(vector), bool)
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         low, high = float(vector.min()), float(vector.max())
         if not (isfinite(low) and isfinite(high)):
-            return Dense(TwoLevelValues(nan, nan, none_upper))
-        if self.range != "data":
+            low = high = nan  # which the server rejects
+        elif self.range != "data":
             low, high = self.range
             vector = vector.clip(low, high)
         low, high = low + 0.0, high + 0.0  # −0 becomes 0
+        upper = np.zeros(len(vector), bool)
+        if low < high:
+            scale = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
+            chances = (vector * scale - low * scale) / (high * scale - low * scale)
+            upper = draws.rng.random(len(vector)) < chances
+        return Payload(np.take([low, high], upper), pack_scales(low, high) + pack_bits(upper))
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_sizes(values, indices, self.max_bytes(dimension))
+        low = unpack_scale(values, "low", least=-inf)
+        high = unpack_scale(values[8:16], "high", least=low)
+        if self.range not in ("data", (low, high)):
+            raise MessageError(f"the range {[low, high]}: must be {list(self.range)}")
+        upper = unpack_bits(values[16:], dimension)
         if low == high:
-            return Dense(TwoLevelValues(low, high, none_upper))
-        scale = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
-        chances = (vector * scale - low * scale) / (high * scale - low * scale)
-        return Dense(TwoLevelValues(low, high, draws.rng.random(len(vector)) < chances))
+            require_zeros(upper, "high = low")
+        return Payload(np.take([low, high], upper), values)
 
-    def check_payload(self, payload: Payload, dimension: int) -> None:
-        require_format(payload, f"dense two-level, {dimension} values")
-        values = payload.values
-        if self.range == "data" or not isinstance(values, TwoLevelValues):
-            return
-        if (values.low, values.high) != self.range:
-            raise MessageError(
-                f"{payload.describe()}: must be from {self.range[0]} to {self.range[1]}, "
-                f"not from {values.low} to {values.high}"
-            )
-
-    def max_payload_bytes(self, dimension: int) -> int:
+    def max_bytes(self, dimension: int) -> int:
         return 2 * 8 + -(-dimension // 8)
 
     def delta(self, dimension: int) -> float | None:

@@ -1,126 +1,125 @@
 """Attacks of a group's Byzantine devices, and honest devices simulated for omniscient attacks."""
 
 from collections.abc import Sequence
-from functools import cached_property, partial
-from typing import cast
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks import Attack, HonestVectors, StatefulAttack, View
-from comlad.compression import Payload
-from comlad.devices._compress import Vector, compress
+from comlad.compression import Draws, Payload, matches_its_bytes
 from comlad.devices._gradients import TaskBatch, compute_gradients
 from comlad.devices._group import DeviceGroup
 from comlad.devices._states import NO_STATE, DeviceStates
-from comlad.errors import AttackError, ComladError, ConfigError, describe_exception
+from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.estimators import StateVectors, keeps_device_state
 from comlad.rng import Purpose, device_generator
-from comlad.rounds import Assignment, draw_tasks
+from comlad.rounds import Assignment, compressors_for, draw_tasks
+
+Vector = NDArray[Any]
+# A vector that is still to be compressed, a payload that is sent as it is, or None for no reply.
+Message = Vector | Payload | None
 
 
-class GroupMessages:
-    """The messages of a device group in one round, honest or of its attack, before compression.
+def apply_attack(
+    group: DeviceGroup,
+    assignment: Assignment,
+    batch: TaskBatch,
+    honest: Sequence[Vector],
+    states: DeviceStates,
+) -> tuple[list[Message], dict[int, StateVectors], dict[int, StateVectors]]:
+    """Replace the vectors of a group's Byzantine devices by the messages of its attack.
 
     Args:
         group: The devices.
         assignment: The part of the round's plan for them.
         batch: Their tasks.
-        honest: By slot (position in the group), the vector that each device would send if it were
-            honest, shape (width,).
-        honest_vectors: The vectors of all honest devices of the run, for omniscient attacks.
+        honest: By slot, the vector that each device would send if it were honest, shape (width,).
+        states: The states before the round.
+
+    Returns:
+        The message of each slot; and by device id the new attack states, and the new estimator
+        states of honest devices as an omniscient attacker simulates them.
     """
+    messages: list[Message] = [*honest]
+    attack, byzantine = group.attack, group.byzantine(assignment.round)
+    if attack is None:
+        return messages, {}, {}
+    # A device that is Byzantine in other rounds updates its attack state in every round.
+    involved = group.ever_byzantine() if group.attack_has_state else byzantine
+    slots = [slot for slot, device in enumerate(group.devices) if device in involved]
+    if group.attack_factor is not None:
+        for slot in slots:
+            messages[slot] = group.attack_factor * honest[slot]
+        return messages, {}, {}
+    simulate = cache(partial(_simulate_honest_devices, group, assignment, honest, states))
+    simulated = simulate()[1] if _must_simulate_every_round(group) else {}
+    honest_vectors, attack_states = HonestVectors(lambda: simulate()[0]), {}
+    permutation = assignment.permutation
+    if permutation is None and (secrets := group.secrets) is not None:
+        _, permutation = draw_tasks(
+            group.coding, group.device_count, secrets.seed, assignment.round
+        )
+    compressors = compressors_for(group.estimator, group.compressor, assignment)
 
-    def __init__(
-        self,
-        group: DeviceGroup,
-        assignment: Assignment,
-        batch: TaskBatch,
-        honest: Sequence[Vector],
-        honest_vectors: HonestVectors,
-    ) -> None:
-        self._group, self._assignment, self._batch = group, assignment, batch
-        self._honest = honest
-        self._honest_vectors = honest_vectors
-        self._byzantine = group.byzantine(assignment.round)
-        # A device that is Byzantine in other rounds updates its attack state in every round.
-        self._with_attack_state: frozenset[int] = frozenset()
-        if group.attack_has_state:
-            self._with_attack_state = group.ever_byzantine()
+    def compress(slot: int, vector: Vector) -> Payload:
+        rng = partial(device_generator, group.keys[slot], Purpose.COMPRESSION, assignment.round)
+        return compressors[slot].compress(vector.copy(), Draws(rng, assignment.mask_key(slot)))
 
-    def message(
-        self, slot: int, state: StateVectors
-    ) -> tuple[Vector | Payload | None, StateVectors]:
-        """The message of the device in a slot, and its new attack state.
-
-        Args:
-            slot: The position of the device in the group.
-            state: Its attack state before the round.
-
-        Returns:
-            A vector that is still to be compressed, a payload that is sent as it is, or None for
-            no reply; and the state.
-        """
-        honest, attack = self._honest[slot], self._group.attack
-        device = self._group.devices[slot]
-        attacks, has_state = device in self._byzantine, device in self._with_attack_state
-        if attack is None or not (attacks or has_state):
-            return honest, state
-        view = self._view(slot, state)
+    for slot in slots:
+        device = group.devices[slot]
+        view = View(
+            honest=honest[slot],
+            round=assignment.round,
+            device=device,
+            device_count=group.device_count,
+            task=int(assignment.tasks[slot]),
+            subsets=batch.subsets[slot],
+            model=assignment.model,
+            permutation=permutation,
+            objective=group.local_objective,
+            load_objective=lambda: group.with_all_data.local_objective,
+            coding=group.coding,
+            compressor=compressors[slot],
+            compress=partial(compress, slot),
+            generator=partial(device_generator, group.keys[slot], Purpose.ATTACK, assignment.round),
+            honest_vectors=honest_vectors,
+            state=states.get(device, NO_STATE).attack,
+            samples=batch.samples_of(slot),
+            participants=None if group.secrets is None else group.secrets.devices.participants,
+        )
         try:
-            message = self._attack_message(attack, view) if attacks else honest
-            if has_state:
-                state = cast("StatefulAttack", attack).next_state(view)
-            return message, state
+            if device in byzantine:
+                messages[slot] = _attack_message(attack, view, assignment.mask_key(slot))
+            if group.attack_has_state:
+                attack_states[device] = cast("StatefulAttack", attack).next_state(view)
         except ComladError:
             raise
         except Exception as error:
             raise AttackError(device, describe_exception(error)) from error
-
-    def _attack_message(self, attack: Attack, view: View) -> Vector | Payload | None:
-        message = attack(view)
-        if message is None or isinstance(message, Payload):
-            return message
-        vector = np.asarray(message, view.honest.dtype)
-        if vector.shape != view.honest.shape:
-            reason = f"{attack!r} returned shape {vector.shape}: must be {view.honest.shape}"
-            raise AttackError(view.device, reason)
-        return vector
-
-    def _view(self, slot: int, state: StateVectors) -> View:
-        group, assignment = self._group, self._assignment
-        return View(
-            honest=self._honest[slot],
-            round=assignment.round,
-            device=group.devices[slot],
-            device_count=group.device_count,
-            task=int(assignment.tasks[slot]),
-            subsets=self._batch.subsets[slot],
-            model=assignment.model,
-            permutation=self._permutation,
-            objective=group.local_objective,
-            load_objective=lambda: group.with_all_data.local_objective,
-            coding=group.coding,
-            compressor=group.compressor,
-            compress=partial(compress, group, assignment, slot),
-            generator=partial(device_generator, group.keys[slot], Purpose.ATTACK, assignment.round),
-            honest_vectors=self._honest_vectors,
-            state=state,
-            samples=self._batch.samples_of(slot),
-            participants=None if group.secrets is None else group.secrets.devices.participants,
-        )
-
-    @cached_property
-    def _permutation(self) -> NDArray[np.intp] | None:
-        """p_t, as sent or from the run's secrets; None if neither has it."""
-        group, assignment = self._group, self._assignment
-        if assignment.permutation is not None or group.secrets is None:
-            return assignment.permutation
-        seed = group.secrets.seed
-        return draw_tasks(group.coding, group.device_count, seed, assignment.round)[1]
+    return messages, attack_states, simulated
 
 
-def simulate_honest_devices(
+def _attack_message(attack: Attack, view: View, mask_key: bytes) -> Message:
+    message = attack(view)
+    if message is None:
+        return None
+    if isinstance(message, Payload):
+        with suppress(MessageError):  # an attack may send what the server rejects
+            if not matches_its_bytes(message, view.compressor, len(view.honest), mask_key):
+                reason = f"{attack!r} returned a payload with other numbers than its bytes"
+                raise AttackError(view.device, f"{reason}: must be the same, as from view.compress")
+        return message
+    vector = np.array(message, view.honest.dtype)  # a copy: the attack may use its array again
+    if vector.shape != view.honest.shape:
+        reason = f"{attack!r} returned shape {vector.shape}: must be {view.honest.shape}"
+        raise AttackError(view.device, reason)
+    return vector
+
+
+def _simulate_honest_devices(
     group: DeviceGroup, assignment: Assignment, own: Sequence[Vector], states: DeviceStates
 ) -> tuple[Vector, dict[int, StateVectors]]:
     """Compute every honest device's vector, as an omniscient attacker does.
@@ -172,7 +171,7 @@ def simulate_honest_devices(
     return np.array([vectors[device] for device in honest]), new_states
 
 
-def must_simulate_every_round(group: DeviceGroup) -> bool:
+def _must_simulate_every_round(group: DeviceGroup) -> bool:
     """Whether honest devices must be simulated in every round, to update their simulated states."""
     # Not isinstance with a Protocol, which is too slow for every round.
     omniscient: bool = getattr(group.attack, "uses_honest_vectors", False)

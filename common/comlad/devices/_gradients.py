@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import Any, cast
 
 import numpy as np
@@ -156,14 +155,6 @@ def _draw_samples(rng: Generator, sizes: Sequence[int], batch: int) -> list[NDAr
     return samples
 
 
-@lru_cache(maxsize=2)  # the same in every round
-def first_rows(count: int) -> NDArray[np.intp]:
-    """The positions of the `count` subsets of a single task, shape (1, count); read-only."""
-    rows = np.arange(count)[None]
-    rows.flags.writeable = False
-    return rows
-
-
 def _distinct_subsets(
     subsets: NDArray[np.intp], count: int
 ) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
@@ -172,7 +163,7 @@ def _distinct_subsets(
     `count` is the number of all subsets.
     """
     if len(subsets) == 1:  # the subsets of one task are distinct
-        return subsets[0], first_rows(subsets.shape[1])
+        return subsets[0], np.arange(subsets.size)[None]
     is_needed = np.zeros(count, bool)
     is_needed[subsets] = True
     (distinct,) = is_needed.nonzero()

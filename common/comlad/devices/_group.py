@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import repeat
 from typing import Any, cast
 
 import numpy as np
@@ -10,7 +11,7 @@ from numpy.random import Generator
 
 from comlad.attacks import Attack, PoisonsData, ScalesOwnVector, StatefulAttack
 from comlad.coding import Coding, coded_dtype
-from comlad.compression import Compressor, DataIndependentSparsifier, RowCompressor
+from comlad.compression import Compressor, Draws
 from comlad.config import error_context, invalid, require
 from comlad.datasets import is_on_devices
 from comlad.devices._local_steps import with_local_steps
@@ -25,9 +26,13 @@ from comlad.experiment import (
     byzantine_devices,
     draw_participants,
 )
-from comlad.problems import Data, Objective, PartialObjective, Problem
+from comlad.problems import Data, Objective, Problem
 from comlad.registry import has_shortcut
-from comlad.rng import Purpose, device_generator, device_key
+from comlad.rng import Purpose, device_generator, device_key, restart
+from comlad.rounds import Assignment
+
+# From this number of parameters on, it saves time to compute only some coordinates of gradients.
+_LARGE = 2**14
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -173,28 +178,22 @@ class DeviceGroup:
         return replace(self, objective=objective)
 
     @cached_property
-    def generator(self) -> Generator:
+    def _generator(self) -> Generator:
         """The random generator of all compressions, restarted for each device and round."""
         return device_generator(self.keys[0], Purpose.COMPRESSION, 0)
 
     @cached_property
-    def row_compressor(self) -> RowCompressor | None:
-        """The compressor, if it can compress several vectors at once."""
-        if not has_shortcut(type(self.compressor), "compress", "compress_rows"):
-            return None
-        return cast("RowCompressor", self.compressor)
-
-    @cached_property
-    def partial(self) -> tuple[PartialObjective, DataIndependentSparsifier] | None:
-        """Objective and compressor, if only the coordinates that are sent must be computed."""
-        if not (
-            has_shortcut(type(self.local_objective), "gradients", "gradients_at")
+    def computes_only_kept(self) -> bool:
+        """Whether the coordinates of a large model that are not sent need not be computed."""
+        return (
+            self.objective.dimension >= _LARGE
+            and self.batch is None
+            and sends_gradients(self.estimator)
+            and (self.attack is None or self.attack_factor is not None)
+            and has_shortcut(type(self.local_objective), "gradients", "gradients_at")
             and has_shortcut(type(self.coding), "encode", "coordinate_wise")
             and has_shortcut(type(self.compressor), "compress", "compress_kept")
-        ):
-            return None
-        objective = cast("PartialObjective", self.local_objective)
-        return objective, cast("DataIndependentSparsifier", self.compressor)
+        )
 
     @cached_property
     def attack_has_state(self) -> bool:
@@ -203,25 +202,19 @@ class DeviceGroup:
 
     @cached_property
     def attack_factor(self) -> float | None:
-        """The factor of Byzantine devices' own vectors, if that is the attack."""
+        """The factor of Byzantine devices' own vectors, if that is the whole attack."""
         if self.attack is None or not has_shortcut(type(self.attack), "__call__", "own_factor"):
+            return None
+        if self.attack_has_state or isinstance(self.attack, PoisonsData):
             return None
         return cast("ScalesOwnVector", self.attack).own_factor
 
-    @cached_property
-    def is_stateless(self) -> bool:
-        """Whether neither the estimator nor the attack has a state on the devices.
-
-        False also for an attack on the data, whose gradients are computed separately.
-        """
-        poisons_data = isinstance(self.attack, PoisonsData)
-        return sends_gradients(self.estimator) and not (self.attack_has_state or poisons_data)
-
-    @cached_property
-    def sends_full_gradients(self) -> bool:
-        """Whether devices send full-batch gradients, perhaps scaled by an attack."""
-        scales = self.attack is None or self.attack_factor is not None
-        return scales and self.batch is None and self.is_stateless
+    def draws(self, assignment: Assignment) -> list[Draws]:
+        """By slot, the random draws with which a device compresses; the same in every call."""
+        generator, purpose, round = self._generator, Purpose.COMPRESSION, assignment.round
+        generators = [partial(restart, generator, key, purpose, round) for key in self.keys]
+        mask_keys = assignment.mask_keys or repeat(assignment.common_mask_key)
+        return list(map(Draws, generators, mask_keys))
 
     def of_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
         """The group of the devices in some slots; None: in all."""

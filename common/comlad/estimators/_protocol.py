@@ -53,7 +53,7 @@ class CompressionBounds:
     same_coordinates: bool = True
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)  # not frozen, which is slow: each device has one in each round
 class LocalGradient:
     """The coded gradients that a device computes in one round.
 

@@ -1,6 +1,6 @@
 """An experiment with its data."""
 
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
@@ -12,12 +12,14 @@ from comlad.coding import DecodableCoding, coded_dtype, possible_subsets
 from comlad.compression import (
     COMPRESSORS,
     Compressor,
+    Draws,
     HasErrorBounds,
     Identity,
     Sparsifier,
     SupportsMask,
     chain_stages,
     mask_scope,
+    matches_its_bytes,
     preserved_structure,
 )
 from comlad.config import error_context, invalid, require
@@ -29,21 +31,17 @@ from comlad.datasets import (
     read_test_samples,
     select_subsets,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds, Plain
 from comlad.experiment._devices import Local
 from comlad.experiment._experiment import Experiment
-from comlad.problems import (
-    Arrays,
-    Data,
-    FiniteSumObjective,
-    Objective,
-    Problem,
-    ScaledObjective,
-)
+from comlad.problems import Arrays, Data, FiniteSumObjective, Objective, Problem, ScaledObjective
 from comlad.registry import has_shortcut
-from comlad.rng import device_key
+from comlad.rng import Stream, device_key, run_generator
 from comlad.steps import DependsOnRounds, Sgd, Step
+
+# Payloads with more than this fraction of the coordinates are aggregated faster as a matrix.
+_MAX_DENSITY = 0.1
 
 
 @dataclass(frozen=True)
@@ -141,11 +139,14 @@ class Prepared:
 
     @cached_property
     def sparse_rule(self) -> SparseAggregator | None:
-        """The rule, if it can aggregate the devices' sparse payloads as they are."""
+        """The rule, if it aggregates the devices' sparse payloads without a matrix of them."""
         aggregator, estimator = self.experiment.aggregator, self.experiment.estimator
         if aggregator.before or type(estimator) is not Plain:  # nor a subclass
             return None
-        rule = aggregator.rule
+        rule, first = aggregator.rule, chain_stages(self.experiment.compressor)[0]
+        kept = first.kept_count(self.width) if isinstance(first, Sparsifier) else self.width
+        if self.decoder is not None or kept > _MAX_DENSITY * self.width:
+            return None
         if not has_shortcut(type(rule), "__call__", "aggregate_sparse"):
             return None
         return cast("SparseAggregator", rule)
@@ -168,12 +169,7 @@ class Prepared:
     @cached_property
     def max_payload_bytes(self) -> int:
         """The size of the largest payload that a device may send in any round."""
-        return max(each.max_payload_bytes(self.width) for each in self.compressors)
-
-    @cached_property
-    def valid_formats(self) -> set[Hashable]:
-        """Formats of payloads that the compressor has accepted before, added by `Replies`."""
-        return set()
+        return max(each.max_bytes(self.width) for each in self.compressors)
 
 
 def uncompressed(compressor: Compressor) -> Identity:
@@ -203,6 +199,8 @@ def prepare(experiment: Experiment) -> Prepared:
         raise invalid("[downlink] model", "float64", requirement)
     with error_context("[compressor]"):
         compressor.check(width)
+        if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
+            _check_bytes(compressor, width, coded_dtype(coding, objective.dtype))
         if isinstance(coding, DecodableCoding):
             _check_decodable(coding, compressor, width // objective.dimension)
     with error_context("[sampling]"):
@@ -334,6 +332,22 @@ def _is_biased(compressor: Compressor, width: int) -> bool:
 
 def _kinds(compressor: Compressor) -> str:
     return " + ".join(COMPRESSORS.kind_of(stage) for stage in chain_stages(compressor))
+
+
+def _check_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
+    """Try a plug-in on one vector: what its bytes lack would else be lost without an error."""
+    rng, key = run_generator(0, Stream.DATA), bytes(16)
+    payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
+    size, most = len(payload.value_bytes) + len(payload.index_bytes), compressor.max_bytes(width)
+    if size > most:
+        raise ConfigError(f"{compressor!r} wrote {size} bytes: must be at most max_bytes, {most}")
+    try:
+        if not matches_its_bytes(payload, compressor, width, key):
+            raise MessageError("other numbers than its payload has: must be the same")
+    except MessageError as error:
+        raise ConfigError(
+            f"{compressor!r}: in the bytes of compress, read finds {error}"
+        ) from error
 
 
 def _check_decodable(coding: DecodableCoding, compressor: Compressor, parts: int) -> None:

@@ -13,9 +13,6 @@ from comlad.errors import ConfigError
 from comlad.problems._protocol import Objective
 from comlad.problems._samples import row_products
 
-# From this length on, copying a row takes longer than a few calls.
-_LONG = 2**13
-
 
 @dataclass(frozen=True, slots=True)
 class LinearRegression:
@@ -101,22 +98,13 @@ class LinearRegressionObjective(Objective):
     def gradients(
         self, model: NDArray[np.float64], subsets: NDArray[np.intp]
     ) -> NDArray[np.float64]:
-        return self.gradients_at(model, subsets, None)
+        rows = self.features.take(subsets, axis=0)
+        rows *= (row_products(rows, model) - self.targets.take(subsets))[:, None]
+        return rows
 
     def gradients_at(
-        self,
-        model: NDArray[np.float64],
-        subsets: NDArray[np.intp],
-        coordinates: NDArray[np.intp] | None,
+        self, model: NDArray[np.float64], subsets: NDArray[np.intp], coordinates: NDArray[np.intp]
     ) -> NDArray[np.float64]:
-        """The gradients at these coordinates; None: at all."""
-        if coordinates is None or len(model) <= _LONG:
-            rows = self.features.take(subsets, axis=0)
-            residuals = row_products(rows, model) - self.targets.take(subsets)
-            if coordinates is not None:
-                rows = rows.take(coordinates, axis=1)
-            rows *= residuals[:, None]
-            return rows
         # One row after the other, which stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):

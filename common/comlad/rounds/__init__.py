@@ -2,8 +2,9 @@
 
     plan = plan_round(prepared, state)
     assignment = plan.assignment_for(devices)       # sent to the process of these devices
-    replies.accept(device, payload)                 # for each reply, see `Replies`
-    state, outcome = close_round(prepared, plan, state, replies.accepted)
+    replies = Replies(prepared, plan)
+    replies.accept(device, values, indices)         # the bytes of each reply
+    state, outcome = close_round(state, replies)
 
 The result is bit-identical for the same inputs, in whichever order replies arrive.
 """
@@ -13,16 +14,16 @@ from comlad.rounds._plan import (
     MASK_KEY_BYTES,
     Assignment,
     LastAccepted,
-    RoundDraws,
     RoundPlan,
     ServerState,
-    compressor_for,
-    draw_round,
+    compressors_for,
     draw_tasks,
     initial_state,
     plan_round,
+    split_keys,
 )
-from comlad.rounds._replies import Replies, largest_workable, quorum_shortfall
+from comlad.rounds._quorum import largest_workable, quorum_shortfall
+from comlad.rounds._replies import Replies
 from comlad.rounds._weights import sample_weights
 
 __all__ = [
@@ -31,17 +32,16 @@ __all__ = [
     "LastAccepted",
     "Outcome",
     "Replies",
-    "RoundDraws",
     "RoundPlan",
     "ServerState",
     "close_round",
-    "compressor_for",
-    "draw_round",
+    "compressors_for",
     "draw_tasks",
     "initial_state",
     "largest_workable",
     "plan_round",
     "quorum_shortfall",
     "sample_weights",
+    "split_keys",
     "update_norm",
 ]

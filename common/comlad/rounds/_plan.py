@@ -7,7 +7,6 @@ from itertools import repeat
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.coding import Coding
@@ -156,78 +155,40 @@ def initial_state(prepared: Prepared) -> ServerState:
     return ServerState(0, prepared.objective.initial(rng))
 
 
-class RoundDraws(NamedTuple):
-    """The random part of a round's plan, which depends on the seed and t alone.
-
-    `is_full` is whether a full round was drawn; the other fields are those of the plan.
-    """
-
-    round: int
-    plan_id: int
-    permutation: NDArray[np.intp] | None
-    tasks: NDArray[np.intp]
-    subsets: NDArray[np.intp] | None
-    common_mask_key: bytes
-    mask_keys: tuple[bytes, ...]
-    is_full: bool
-
-
-def draw_round(prepared: Prepared, round: int) -> RoundDraws:
-    """Make the random draws of round t, which need neither the model nor any reply."""
-    experiment = prepared.experiment
-    devices = experiment.devices.count
-    rng = run_generator(experiment.seed, Stream.PLAN, round)
-    # This must stay the first draw: `draw_tasks` repeats it alone.
-    tasks, permutation = experiment.coding.draw(devices, rng)
-    plan_id = int(rng.integers(2**32))
-    scope = mask_scope(experiment.compressor)
-    subsets_only = experiment.downlink.permutation == "own"
-    full_round_probability = experiment.estimator.full_round_probability
-    return RoundDraws(
-        round=round,
-        plan_id=plan_id,
-        permutation=None if subsets_only else permutation,
-        tasks=tasks,
-        subsets=experiment.coding.subsets(tasks, permutation) if subsets_only else None,
-        common_mask_key=rng.bytes(MASK_KEY_BYTES) if scope == "round" else b"",
-        mask_keys=_draw_keys(rng, devices) if scope == "device" else (),
-        is_full=full_round_probability > 0 and bool(rng.random() < full_round_probability),
-    )
-
-
 def plan_round(
-    prepared: Prepared,
-    state: ServerState,
-    draws: RoundDraws | None = None,
-    participants: tuple[int, ...] | None = None,
+    prepared: Prepared, state: ServerState, participants: tuple[int, ...] | None = None
 ) -> RoundPlan:
-    """Plan round t = `state.round`.
+    """Plan round t = `state.round`; the random draws depend on the seed and t alone.
 
     Args:
         prepared: The experiment.
         state: The server's state before the round.
-        draws: Its random draws, if they were made before; those of another round are ignored.
         participants: The ids of the devices that take part, ascending; None: all.
     """
     experiment = prepared.experiment
-    if draws is None or draws.round != state.round:
-        draws = draw_round(prepared, state.round)
+    devices, scope = experiment.devices.count, mask_scope(experiment.compressor)
+    rng = run_generator(experiment.seed, Stream.PLAN, state.round)
+    # The order of the draws is part of the result; `draw_tasks` repeats the first one alone.
+    tasks, permutation = experiment.coding.draw(devices, rng)
+    plan_id = int(rng.integers(2**32))
+    common_mask_key = rng.bytes(MASK_KEY_BYTES) if scope == "round" else b""
+    mask_keys = split_keys(rng.bytes(devices * MASK_KEY_BYTES)) if scope == "device" else ()
     accepted, last_accepted = state.last_accepted, None
     if keeps_device_state(experiment.estimator):
-        devices = range(experiment.devices.count)
-        last_accepted = tuple(map(accepted.get, devices, repeat(LastAccepted())))
-    # Gradient differences need a full round to start from.
-    needs_full_round = not accepted and experiment.estimator.full_round_probability > 0
+        last_accepted = tuple(map(accepted.get, range(devices), repeat(LastAccepted())))
+    chance = experiment.estimator.full_round_probability
+    subsets_only = experiment.downlink.permutation == "own"
     return RoundPlan(
-        round=draws.round,
-        plan_id=draws.plan_id,
+        round=state.round,
+        plan_id=plan_id,
         model=_model_as_sent(prepared, state.model),
-        permutation=draws.permutation,
-        tasks=draws.tasks,
-        subsets=draws.subsets,
-        common_mask_key=draws.common_mask_key,
-        mask_keys=draws.mask_keys,
-        full_round=draws.is_full or needs_full_round,
+        permutation=None if subsets_only else permutation,
+        tasks=tasks,
+        subsets=experiment.coding.subsets(tasks, permutation) if subsets_only else None,
+        common_mask_key=common_mask_key,
+        mask_keys=mask_keys,
+        # Gradient differences need a full round to start from.
+        full_round=chance > 0 and (not accepted or bool(rng.random() < chance)),
         last_accepted=last_accepted,
         participants=participants,
     )
@@ -240,26 +201,23 @@ def draw_tasks(
     return coding.draw(devices, run_generator(seed, Stream.PLAN, round))
 
 
-def compressor_for(
-    estimator: Estimator, compressor: Compressor, plan: RoundPlan | Assignment, row: int
-) -> Compressor:
-    """The compressor of a device's reply: the experiment's, or `Identity` if sent uncompressed.
-
-    Args:
-        estimator: The experiment's.
-        compressor: The experiment's.
-        plan: The round's.
-        row: The device's row in the plan: its id in a `RoundPlan`, its slot in an `Assignment`.
-    """
-    accepted = plan.last_accepted
-    first = accepted is not None and not accepted[row].next_round
-    if estimator.sends_uncompressed(plan.full_round, first):
-        return uncompressed(compressor)
-    return compressor
+def compressors_for(
+    estimator: Estimator, compressor: Compressor, plan: RoundPlan | Assignment
+) -> list[Compressor]:
+    """The compressor of each row of a plan: the experiment's, or `Identity` if uncompressed."""
+    later, first = (
+        uncompressed(compressor)
+        if estimator.sends_uncompressed(plan.full_round, is_first)
+        else compressor
+        for is_first in (False, True)
+    )
+    if plan.last_accepted is None:
+        return [later] * len(plan.tasks)
+    return [later if accepted.next_round else first for accepted in plan.last_accepted]
 
 
-def _draw_keys(rng: Generator, count: int) -> tuple[bytes, ...]:
-    data = rng.bytes(count * MASK_KEY_BYTES)  # ten times as fast as one key at a time
+def split_keys(data: bytes) -> tuple[bytes, ...]:
+    """The mask keys that follow each other in these bytes."""
     return tuple(
         data[start : start + MASK_KEY_BYTES] for start in range(0, len(data), MASK_KEY_BYTES)
     )

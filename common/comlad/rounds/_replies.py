@@ -1,24 +1,21 @@
-"""The replies to a round: which are accepted, and whether they are enough to close it."""
+"""The replies to a round: each is checked, and becomes a row of the matrix for the rule.
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+Both engines pass every reply to `Replies.accept`. Once the round closes, `close_round` in
+`_close.py` takes the matrix.
+"""
+
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Aggregation
-from comlad.compression import Dense, Payload, PayloadRows, require_finite
-from comlad.errors import ConfigError, MessageError, Status
-from comlad.estimators import is_stateful
-from comlad.experiment import Devices, Prepared
-from comlad.rounds._plan import RoundPlan, compressor_for
-
-# The largest number of values, of all devices, that are checked together. They are also written to
-# the matrix for the rule together, and longer ones when they arrive.
-FEW_VALUES = 2**16
-# Sparse payloads that send more than this fraction of the coordinates are aggregated as a dense
-# matrix.
-MAX_DENSITY = 0.1
+from comlad.compression import Buffer, mask_for
+from comlad.errors import MessageError, Status
+from comlad.experiment import Prepared
+from comlad.rounds._plan import RoundPlan, compressors_for
+from comlad.rounds._quorum import quorum_shortfall
+from comlad.rounds._sparse_rule import SparseVector
 
 
 class Replies:
@@ -30,269 +27,109 @@ class Replies:
     """
 
     def __init__(self, prepared: Prepared, plan: RoundPlan) -> None:
-        self._accepted: dict[int, Payload] = {}
-        self._vectors: NDArray[Any] | None = None  # shape (N, width), of long payloads
-        self.accepted_rows: PayloadRows | None = None  # of all devices, if accepted together
-        self.rejected: dict[int, str] = {}  # reasons by device id
-        # Device id and reason of rejected messages that were no first reply to this round.
-        self.stray: list[tuple[int, str]] = []
-        self._replied: set[int] = set()
-        devices = prepared.experiment.devices.count
-        self._participants: Collection[int] = (
-            range(devices) if plan.participants is None else dict.fromkeys(plan.participants)
-        )
         self.prepared, self.plan = prepared, plan
-        self._width = prepared.width
-        # None if it depends on the device.
-        self._compressor = None if len(prepared.compressors) > 1 else prepared.compressors[0]
+        self.accepted: list[int] = []  # device ids, in the order of arrival
+        self.rejected: dict[int, str] = {}  # reasons by device id
+        # Device id and reason of messages that were no first reply to this round.
+        self.stray: list[tuple[int, str]] = []
+        experiment = prepared.experiment
+        # By device id. Some estimators send a few replies uncompressed.
+        self.compressors = compressors_for(experiment.estimator, experiment.compressor, plan)
+        self._width, self._dtype = prepared.width, prepared.dtype
+        self._has_masks = bool(plan.mask_key(0))
+        everyone = range(experiment.devices.count)
+        participants = everyone if plan.participants is None else plan.participants
+        # In the order of ids, not of arrival: float addition is not associative.
+        self._rows = {device: row for row, device in enumerate(participants)}
+        self._missing = set(participants)
+        # The one exception: a rule for sparse vectors gets them as they are, and no matrix.
+        self._sparse: dict[int, SparseVector] = {}
+        self._vectors: NDArray[Any] | None = None
+        if prepared.sparse_rule is None:
+            self._vectors = np.empty((len(participants), prepared.width), prepared.dtype)
 
-    @property
-    def accepted(self) -> Mapping[int, Payload]:
-        """The accepted payloads by device id."""
-        if self.accepted_rows is not None:
-            return dict(enumerate(self.accepted_rows))
-        return self._accepted
-
-    def accept(self, device: int, payload: Payload) -> None:
-        """Accept a payload as the reply of a device.
+    def accept(self, device: int, values: Buffer, indices: bytes) -> None:
+        """Check the reply of a device, the bytes of its values and indices, and keep its vector.
 
         Raises:
-            MessageError: The device has already replied, or no honest device would send this
-                payload. The caller then calls `reject`.
+            MessageError: The device has already replied, or no honest device would send these
+                bytes. The caller then calls `reject`.
         """
-        self.require_first(device)
-        self._check_format(device, payload)
-        require_finite(payload)
-        self.accept_valid({device: payload})
-
-    def accept_rows(self, rows: PayloadRows) -> bool:
-        """Accept the replies of all devices together as `accepted_rows`, if all are valid."""
-        if self._replied or self._compressor is None or len(self._participants) < len(rows):
-            return False
-        if not _all_finite(rows.values):
-            return False
-        try:
-            self._check_format(0, rows[0])
-        except MessageError:
-            return False
-        self.accepted_rows = rows
-        self._replied.update(range(len(rows)))
-        return True
-
-    def accept_or_reject(self, replies: Sequence[Payload | None]) -> None:
-        """Accept the valid replies among those of all devices; reject the others.
-
-        Args:
-            replies: By device id; None for a device that sends no reply.
-        """
-        if isinstance(replies, PayloadRows) and self.accept_rows(replies):
-            return
-        payloads = {
-            device: payload for device, payload in enumerate(replies) if payload is not None
-        }
-        valid = self.find_valid(payloads)
-        self.accept_valid(valid)
-        for device in payloads.keys() - valid.keys():
-            try:
-                self.accept(device, payloads[device])
-            except MessageError as error:
-                self.reject(device, str(error))
-
-    def accept_valid(self, payloads: Mapping[int, Payload]) -> None:
-        """Accept the replies of several devices, all of them found by `find_valid`."""
-        if self._width * self.prepared.experiment.devices.count > FEW_VALUES:
-            payloads = {device: self._stored(device, each) for device, each in payloads.items()}
-        self._accepted.update(payloads)
-        self._replied.update(payloads)
-
-    def find_valid(self, payloads: Mapping[int, Payload]) -> dict[int, Payload]:
-        """The payloads, by device id, that `accept` would accept."""
-        are_finite = _are_short_and_finite(payloads.values())
-        valid = {}
-        for device, payload in payloads.items():
-            if device in self._replied or device not in self._participants:
-                continue
-            try:
-                self._check_format(device, payload)
-                if not are_finite:
-                    require_finite(payload)
-            except MessageError:
-                continue
-            valid[device] = payload
-        return valid
+        if device not in self._missing:
+            raise self.not_expected(device)
+        compressor, width = self.compressors[device], self._width
+        mask = mask_for(compressor, width, self.plan.mask_key(device)) if self._has_masks else None
+        payload = compressor.read(values, indices, width, mask)
+        floats, kept = payload.values, payload.indices
+        if len(floats) != (count := width if kept is None else len(kept)):
+            raise MessageError(f"{len(floats)} values: must be {count}")
+        # A wider type may overflow in the row. To search the bytes is faster than `all`.
+        if floats.itemsize > self._dtype.itemsize or 0 in np.isfinite(floats).tobytes():
+            _require_finite(floats, self._dtype)
+        if self._vectors is not None:
+            payload.write_to(self._vectors[self._rows[device]])
+        else:
+            assert kept is not None  # the compressor is a sparsifier
+            # With half of the memory, unless all devices share the array.
+            compact = kept if self.plan.common_mask_key else kept.astype(np.int32)
+            self._sparse[device] = SparseVector(compact, floats)
+        self._missing.remove(device)
+        self.accepted.append(device)
 
     def reject(self, device: int, reason: str) -> None:
         """Reject the reply of a device. If it has already replied, the message is a stray one."""
-        if device in self._replied or device not in self._participants:
+        if device in self._missing:
+            self._missing.remove(device)
+            self.rejected[device] = reason
+        else:
             self.stray.append((device, reason))
-            return
-        self.rejected[device] = reason
-        self._replied.add(device)
 
-    def require_first(self, device: int) -> None:
-        """Raise MessageError if the device has already replied, or does not take part."""
-        if device not in self._participants:
-            raise MessageError(
-                f"a reply of device {device}: it does not take part in round {self.plan.round}",
-                Status.FAILED_PRECONDITION,
-            )
-        if device in self._replied:
-            raise MessageError(
-                f"a second reply of device {device}: the first one is kept", Status.ALREADY_EXISTS
-            )
+    def take_vectors(self) -> NDArray[Any]:
+        """Remove the accepted vectors, in the order of ids; shape (n, width)."""
+        vectors, self._vectors = self._vectors, None
+        assert vectors is not None
+        if len(self.accepted) < len(vectors):  # in place: a copy would double the memory
+            for row, device in enumerate(sorted(self.accepted)):
+                vectors[row] = vectors[self._rows[device]]
+        return vectors[: len(self.accepted)]
 
-    def all_replied(self, devices: Collection[int]) -> bool:
+    def take_sparse(self) -> list[SparseVector]:
+        """Remove the accepted vectors for `Prepared.sparse_rule`, in the order of ids."""
+        return [self._sparse.pop(device) for device in sorted(self._sparse)]
+
+    def not_expected(self, device: int) -> MessageError:
+        """The error for a reply of a device that has already replied, or does not take part."""
+        if device in self._rows:
+            reason = f"a second reply of device {device}: the first one is kept"
+            return MessageError(reason, Status.ALREADY_EXISTS)
+        reason = f"a reply of device {device}: it does not take part in round {self.plan.round}"
+        return MessageError(reason, Status.FAILED_PRECONDITION)
+
+    def all_replied(self, devices: Iterable[int]) -> bool:
         """Whether none of these devices is missing; those that take no part are not."""
-        if isinstance(self._participants, dict):
-            devices = self._participants.keys() & devices
-        return self._replied.issuperset(devices)
+        return self._missing.isdisjoint(devices)
 
     def any_replied(self, devices: Iterable[int]) -> bool:
         """Whether one of these devices has replied."""
-        return not self._replied.isdisjoint(devices)
+        return any(device in self._rows and device not in self._missing for device in devices)
 
     def missing(self) -> list[int]:
         """The ids of the devices that have not replied."""
-        if len(self._replied) == len(self._participants):
-            return []
-        return [device for device in self._participants if device not in self._replied]
+        return sorted(self._missing)
 
     def shortfall(self) -> str | None:
         """Why the accepted replies are too few to close the round; None if they are enough."""
-        accepted = len(self._replied) - len(self.rejected)
-        reason = quorum_shortfall(self.prepared, accepted, len(self.rejected))
+        reason = quorum_shortfall(self.prepared, len(self.accepted), len(self.rejected))
         if reason is None or not self.rejected:
             return reason
         device = min(self.rejected)
         return f"{reason}; device {device} sent {self.rejected[device]}"
 
-    def take_accepted(self) -> Iterator[tuple[int, Payload]]:
-        """Remove and iterate over the accepted payloads, so that each can be freed after use."""
-        accepted, self._accepted, self._vectors = self._accepted, {}, None
-        return iter(accepted.items())
 
-    def _stored(self, device: int, payload: Payload) -> Payload:
-        """A long payload as it is stored until the round closes.
-
-        It becomes a row of the matrix that the rule needs, which is written now, while other
-        devices compute. If there may be none, indices are stored with half of the memory.
-        """
-        prepared, sent = self.prepared, len(payload.values)
-        count, width = prepared.experiment.devices.count, self._width
-        if sent * count <= FEW_VALUES:
-            return payload
-        is_sparse = not isinstance(payload, Dense) and sent <= MAX_DENSITY * width
-        if is_sparse or is_stateful(prepared.experiment.estimator):
-            if isinstance(payload, Dense) or self.plan.common_mask_key:  # shared indices
-                return payload
-            return payload.compact()
-        if self._vectors is None:
-            self._vectors = np.empty((count, width), prepared.dtype)
-        row = self._vectors[device]
-        payload.write_to(row)
-        return Dense(row)
-
-    def _check_format(self, device: int, payload: Payload) -> None:
-        """Raise MessageError unless an honest device could send a payload of this format."""
-        form: Any = None
-        compressor, values = self._compressor, payload.values
-        if compressor is None:
-            experiment = self.prepared.experiment
-            compressor = compressor_for(
-                experiment.estimator, experiment.compressor, self.plan, device
-            )
-        elif type(values) is np.ndarray:
-            # Nearly all payloads of a run have the same format, which is checked once.
-            dimension = None if type(payload) is Dense else payload.dimension
-            form = type(payload), dimension, values.dtype, values.shape
-            if form in self.prepared.valid_formats:
-                return
-        compressor.check_payload(payload, self._width)
-        if form is not None:
-            self.prepared.valid_formats.add(form)
-
-
-def _all_finite(values: NDArray[np.floating[Any]]) -> bool:
-    """Whether all of a few values are finite; in less time than by `all`."""
-    return b"\0" not in np.isfinite(values).tobytes()
-
-
-def _are_short_and_finite(payloads: Collection[Payload]) -> bool:
-    """Check few floats of all payloads together, which is faster than one payload at a time."""
-    floats: list[Any] = [payload.values for payload in payloads]
-    if {type(values) for values in floats} != {np.ndarray}:
-        return False
-    if len(floats) == 1 or not 0 < sum(map(len, floats)) <= FEW_VALUES:
-        return False
-    return _all_finite(np.concatenate(floats))
-
-
-def expected_byzantine(prepared: Prepared, accepted: int, rejected: int) -> int:
-    """The f of the rule in a round: how many accepted replies may be Byzantine.
-
-    A rejected reply was Byzantine and lowers f by one. A missing device may be honest, and lowers
-    f only if the rule does not work with so few replies otherwise. With [devices] missing =
-    "fault" it is taken for a Byzantine one and always lowers f by one.
-    """
-    devices, aggregator = prepared.experiment.devices, prepared.experiment.aggregator
-    missing = devices.participants - accepted - rejected
-    most = max(devices.tolerated_per_round - rejected, 0)
-    least = max(most - missing, 0)
-    if devices.missing == "fault":
-        return least
-    return largest_workable(aggregator, accepted, most, least)
-
-
-def largest_workable(aggregator: Aggregation, n: int, most: int, least: int) -> int:
-    """The largest f from `most` down to `least` for which a rule works with n vectors.
-
-    `least` if it works with none of them.
-    """
-    for f in range(most, least, -1):
-        try:
-            aggregator.check(n, f)
-        except ConfigError:
-            continue
-        return f
-    return least
-
-
-def quorum_shortfall(prepared: Prepared, accepted: int, rejected: int) -> str | None:
-    """Why this many accepted replies are too few to close a round; None if they are enough."""
-    experiment = prepared.experiment
-    devices = experiment.devices
-    if accepted == devices.participants:
-        return None
-    if (reason := _below_quorum(devices, accepted, rejected)) is not None:
-        return reason
-    if prepared.decoder is not None:
-        return None  # whether they are enough is known only after decoding
-    try:
-        experiment.aggregator.check(accepted, expected_byzantine(prepared, accepted, rejected))
-    except ConfigError as error:
-        return f"{_count(devices, accepted, rejected)}: {error}"
-    return None
-
-
-def skip_reason(devices: Devices, accepted: int, rejected: int) -> str | None:
-    """Why a closed round must be skipped, whatever the rule; None if it need not be."""
-    if accepted and not devices.skips_rounds:
-        return None  # the quorum was reached when it closed; a resumed run may have another
-    return _below_quorum(devices, accepted, rejected)
-
-
-def _below_quorum(devices: Devices, accepted: int, rejected: int) -> str | None:
-    if accepted == 0:
-        return _count(devices, accepted, rejected)
-    if devices.quorum is not None and accepted < devices.quorum:
-        return f"{_count(devices, accepted, rejected)}: must be {devices.quorum}, the quorum"
-    return None
-
-
-def _count(devices: Devices, accepted: int, rejected: int) -> str:
-    """The number of replies, for a message."""
-    if rejected:
-        return f"{accepted} of {devices.participants} replies accepted, {rejected} rejected"
-    return (
-        f"{accepted} of {devices.participants} devices replied" if accepted else "no device replied"
-    )
+@np.errstate(over="ignore", invalid="ignore")
+def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
+    """Raise MessageError unless all values are finite in the type of the rule's vectors."""
+    if not (finite := np.isfinite(values.astype(dtype, copy=False))).all():
+        where = int(finite.argmin())
+        in_type = f" in {dtype}" if np.isfinite(values[where]) else ""
+        raise MessageError(f"{values[where]} as value {where}: must be finite{in_type}")

@@ -8,6 +8,7 @@ from comlad.runs._bytes import (
     Layer,
     MessagePart,
     Traffic,
+    alike_streams,
 )
 from comlad.runs._claims import ClaimedMetrics, LatestClaims
 from comlad.runs._metrics import Estimates, Metrics, evaluate_model, metrics_from_json
@@ -40,6 +41,7 @@ __all__ = [
     "RunSummary",
     "Traffic",
     "accepted_devices",
+    "alike_streams",
     "evaluate_model",
     "measure_replies",
     "metrics_from_json",

@@ -5,7 +5,8 @@ all its bytes count for that device. With several, each device's own part of a m
 the device, and the part that they share for the stream.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from operator import add, itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -105,7 +106,7 @@ class ByteCount:
         direction: Direction,
         streams: Sequence[_Stream],
         size: int,
-        payload: int,
+        payload: int = 0,
         parts: Iterable[MessagePart] = (),
     ) -> None:
         """Add a message on each of several streams, which have equally many devices.
@@ -117,9 +118,11 @@ class ByteCount:
             payload: The payload that the devices of a stream share.
             parts: The devices' own parts of the message.
         """
-        counts = self._by_device[direction]
+        framing, counts = self._framing[direction], self._by_device[direction]
+        framing[0] += len(streams)
+        framing[1] += len(streams) * -(-(size + _GRPC_PREFIX) // _MAX_FRAME)
         if len(streams[0]) == 1:  # all bytes are the device's
-            ids = [device for (device,) in streams] if len(streams) > 1 else streams[0][0]
+            ids = np.array([i for (i,) in streams]) if len(streams) > 1 else streams[0][0]
             for part in parts:
                 payload += part.payload_bytes
             counts[Layer.PAYLOAD, ids] += payload
@@ -134,28 +137,6 @@ class ByteCount:
             shared[Layer.PAYLOAD] += payload
             shared[Layer.MESSAGE] += size - sizes.sum()
 
-    def add_messages(
-        self, direction: Direction, streams: Sequence[_Stream], sizes: Sequence[int]
-    ) -> None:
-        """Count and add a message on each of these streams, without its payload."""
-        if max(sizes) + _GRPC_PREFIX <= _MAX_FRAME:
-            self.count_message(direction, 0, len(sizes))
-        else:
-            for size in sizes:
-                self.count_message(direction, size)
-        if max(map(len, streams)) == 1:
-            self._by_device[direction, Layer.MESSAGE, [device for (device,) in streams]] += sizes
-        else:
-            for stream, size in zip(streams, sizes, strict=True):
-                self.add(direction, Layer.MESSAGE, stream, size)
-
-    def add_payloads(
-        self, direction: Direction, devices: Sequence[int], payloads: Sequence[int]
-    ) -> None:
-        """Add payload bytes of several devices, each of which is given once."""
-        if devices:
-            self._by_device[direction, Layer.PAYLOAD, devices] += payloads
-
     def add_tcp(self, stream: _Stream, counts: tuple[int, int] | None) -> None:
         """Add the bytes up and down on a stream's connection.
 
@@ -167,19 +148,6 @@ class ByteCount:
         self._measured[Layer.TCP].add(stream)
         self.add(Direction.UP, Layer.TCP, stream, counts[0])
         self.add(Direction.DOWN, Layer.TCP, stream, counts[1])
-
-    def add_each_tcp(
-        self,
-        streams: Sequence[_Stream],
-        counts: NDArray[np.int64],
-    ) -> None:
-        """Add the bytes up and down, shape (n, 2), on the connections of n streams."""
-        if max(map(len, streams)) > 1:
-            for stream, (up, down) in zip(streams, counts.tolist(), strict=True):
-                self.add_tcp(stream, (up, down))
-            return
-        self._measured[Layer.TCP].update(streams)
-        self._by_device[:, Layer.TCP, [device for (device,) in streams]] += counts.T
 
     def add_link(self, devices: _Stream, traffic: Traffic | None) -> None:
         """Add the traffic of the network interface that these devices share.
@@ -194,12 +162,6 @@ class ByteCount:
         self.add(Direction.DOWN, Layer.LINK, devices, traffic.down_bytes)
         self._framing[Direction.UP][_PACKETS] += traffic.up_packets
         self._framing[Direction.DOWN][_PACKETS] += traffic.down_packets
-
-    def count_message(self, direction: Direction, size: int, times: int = 1) -> None:
-        """Count gRPC messages of `size` bytes for `overhead`; their bytes are added separately."""
-        framing = self._framing[direction]
-        framing[0] += times
-        framing[1] += times * -(-(size + _GRPC_PREFIX) // _MAX_FRAME)
 
     def include(self, other: "ByteCount") -> None:
         """Add the bytes of another count to this one."""
@@ -329,6 +291,18 @@ class ByteCount:
         if stream not in self._by_stream:
             self._by_stream[stream] = np.zeros((len(Direction), len(Layer)), np.int64)
         return self._by_stream[stream]
+
+
+def alike_streams(
+    streams: Sequence[_Stream], sizes: Sequence[Hashable]
+) -> Sequence[Sequence[_Stream]]:
+    """Group streams whose devices have the same `sizes`, given by id, for `add_message`."""
+    if len(set(sizes)) == len(set(map(len, streams))) == 1:  # as in most rounds
+        return [streams]
+    groups = defaultdict[Hashable, list[_Stream]](list)
+    for stream in streams:
+        groups[tuple([sizes[device] for device in stream])].append(stream)
+    return list(groups.values())
 
 
 def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[str, T]]:

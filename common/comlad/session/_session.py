@@ -2,15 +2,13 @@
 
 session = Session(prepared)
 opened = session.open_round()
-...                                     # pass replies to opened.inbox or opened.replies
+...                                     # pass replies to opened.inbox
 closed = session.close_round(opened)    # update the model; the next round may open
 record = session.record(closed)         # evaluate the model, if that is due
 """
 
-from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
@@ -24,11 +22,9 @@ from comlad.experiment import Prepared, draw_participants
 from comlad.rounds import (
     Outcome,
     Replies,
-    RoundDraws,
     RoundPlan,
     ServerState,
     close_round,
-    draw_round,
     initial_state,
     plan_round,
     update_norm,
@@ -49,22 +45,14 @@ from comlad.runs import (
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast, Inbox
 
-# The number of rounds that are drawn together: the code for it is then loaded into the caches of
-# the CPU once, not in every round.
-_DRAWN_TOGETHER = 16
-
 
 class OpenRound:
     """A round that is open: its plan, replies and bytes.
-
-    Everything that the broadcast does not need is made when it is first used: by then the devices
-    compute.
 
     Args:
         prepared: The experiment.
         state: The server's state before the round.
         previous: The previous plan, if the broadcast may contain only the change of its model.
-        draws: The random draws of the round, if they were made before.
         participants: The ids of the devices that take part, ascending; None: all.
     """
 
@@ -77,42 +65,23 @@ class OpenRound:
         prepared: Prepared,
         state: ServerState,
         previous: RoundPlan | None,
-        draws: RoundDraws | None = None,
         participants: tuple[int, ...] | None = None,
     ) -> None:
-        self.plan = plan_round(prepared, state, draws, participants)
+        self.plan = plan_round(prepared, state, participants)
         self.model = state.model  # x_t, of which the plan may have a rounded copy
         self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
         self.recovered: set[int] = set()  # devices that fetched their estimator state
-        # What is left to add to `byte_count`, when the round is recorded.
-        self.uncounted: list[Callable[[ByteCount], object]] = []
         experiment = prepared.experiment
         self.measures_replies = experiment.evaluation.measures_replies(
             state.round + 1, experiment.rounds
         )
         # By the devices of a stream, seconds from the broadcast to their reply; empty without one.
         self.reply_seconds: dict[tuple[int, ...], float] = {}
-        self._prepared, self._previous = prepared, previous
-
-    @cached_property
-    def replies(self) -> Replies:
-        """The replies so far."""
-        return Replies(self._prepared, self.plan)
-
-    @cached_property
-    def byte_count(self) -> ByteCount:
-        """The bytes so far."""
-        return ByteCount(self._prepared.experiment.devices.count)
-
-    @cached_property
-    def inbox(self) -> Inbox:
-        """Receives replies as messages."""
-        return Inbox(self.replies, self.byte_count, self.uncounted)
-
-    @cached_property
-    def broadcast(self) -> Broadcast:
-        """The messages that send the plan."""
-        return Broadcast(self.plan, self._prepared.experiment.downlink, self._previous)
+        self.broadcast = Broadcast(self.plan, experiment.downlink, previous)
+        self.byte_count = ByteCount(experiment.devices.count)
+        self.replies = Replies(prepared, self.plan)
+        self.inbox = Inbox(self.replies, self.byte_count)
+        self._prepared = prepared
 
     @property
     def can_recover_fully(self) -> bool:
@@ -198,7 +167,6 @@ class Session:
         self._diverged = False
         self._recorded = self.state  # after the last round in the summary
         self._latest = self.state  # after the last round that has a result
-        self._draws: deque[RoundDraws] = deque()  # of the next rounds, if they are made
         self._previous: RoundPlan | None = None  # kept only if the change of its model may be sent
 
     @property
@@ -228,34 +196,17 @@ class Session:
             self._prepared,
             self.state,
             self._previous,
-            self._draws.popleft() if self._draws else None,
             draw_participants(experiment.devices, experiment.seed, self.state.round, connected),
         )
         if self._prepared.experiment.downlink.delta:
             self._previous = opened.plan
         return opened
 
-    def draw_ahead(self) -> None:
-        """Make the random draws of the rounds after the open one, while devices compute."""
-        if not self._draws:
-            first = self.state.round + 1
-            last = min(first + _DRAWN_TOGETHER, self._prepared.experiment.rounds)
-            self._draws.extend(draw_round(self._prepared, round) for round in range(first, last))
-
     def close_round(self, opened: OpenRound) -> ClosedRound:
         """Aggregate the accepted replies and update the model."""
-        replies = opened.replies
         samples = opened.samples if self._weights_by_samples else None
-        accepted = replies.accepted_rows or replies.take_accepted()
-        rejected = len(replies.rejected)
         self.state, outcome = close_round(
-            self._prepared,
-            opened.plan,
-            self.state,
-            accepted,
-            rejected,
-            samples=samples,
-            measured=opened.measures_replies,
+            self.state, opened.replies, samples=samples, measured=opened.measures_replies
         )
         return ClosedRound(opened, self.state, outcome)
 
@@ -275,8 +226,6 @@ class Session:
     def result(self, closed: ClosedRound) -> RoundResult:
         """The result of a round, for `evaluate` and `add`, while further rounds close."""
         opened, state = closed.opened, closed.state
-        for add_bytes in opened.uncounted:
-            add_bytes(opened.byte_count)
         self._latest = state
         attendance = opened.attendance
         replies: ReplyMeasures = {}

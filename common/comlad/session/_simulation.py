@@ -1,10 +1,8 @@
 """A whole run in one process: the server's session and all devices, without a network.
 
-The model is bit-identical to that of a networked run. With `messages`, the bytes of its broadcasts
-and replies are counted, too, mostly without encoding them.
+The model is bit-identical to that of a networked run, and the same bytes of messages are counted.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
 from comlad.compression import Payload
@@ -33,7 +31,6 @@ class Simulation:
 
     Args:
         prepared: The experiment.
-        messages: Whether the bytes of broadcasts and replies are counted.
         per_process: Devices per process in the networked run; affects only the byte counts.
         attendance: To repeat a recorded run: for each round, which replies were missing or
             rejected, and the devices' weights. None: all are accepted.
@@ -48,7 +45,6 @@ class Simulation:
         self,
         prepared: Prepared,
         *,
-        messages: bool = True,
         per_process: int = 1,
         attendance: Sequence[Attendance] | None = None,
         snapshot: Snapshot | None = None,
@@ -60,14 +56,14 @@ class Simulation:
         self._states: DeviceStates = {} if snapshot is None else snapshot.device_states()
         self._recorded_states = self._states  # after the last recorded round
         honest, byzantine = process_groups(devices, prepared.experiment.seed, per_process)
-        self._processes = (*honest, *byzantine) if messages else None
+        self._processes = (*honest, *byzantine)
         self._attendance, self._observe = attendance, observe
         self._samples: dict[int, int] = {}  # by device id, if vectors are weighted by them
         if weights_by_samples(prepared.experiment.problem):
             self._samples = dict(enumerate(prepared.device_data["sizes"].tolist()))
         # The rounds of a recorded run did close, even if below the quorum.
         self._may_close = attendance is not None or devices.skips_rounds
-        self._sent: dict[tuple[int, ...], int] = {}  # the last plan that each process was sent
+        self._sent: Sequence[tuple[int, ...]] = ()  # the processes that got the last plan
         # The number of recorded rounds; None while one is being recorded.
         self.recorded: int | None = self.session.state.round
 
@@ -80,7 +76,6 @@ class Simulation:
         round = self.session.state.round
         attendance = Attendance() if self._attendance is None else self._attendance[round]
         opened = self.session.open_round(attendance.participants)
-        self.session.draw_ahead()
         plan, replies = opened.plan, opened.replies
         before = recover_states(
             self._group.estimator, plan, opened.estimator_states, self._states, attendance.recovered
@@ -100,7 +95,7 @@ class Simulation:
             replies.reject(device, reason)
         if left_out := attendance.missing | attendance.rejected.keys():
             payloads = [None if i in left_out else p for i, p in enumerate(payloads)]
-        self._deliver(opened, assignment, payloads)
+        self._deliver(opened, payloads)
         if not self._may_close and (shortfall := replies.shortfall()) is not None:
             raise RoundError(f"round {plan.round}: {shortfall}")
         if self._samples:  # a recorded run has the numbers that its devices claimed
@@ -125,28 +120,21 @@ class Simulation:
         assert self.recorded is not None
         return self.session.snapshot(self._recorded_states)
 
-    def _deliver(
-        self, opened: OpenRound, assignment: Assignment, payloads: Sequence[Payload | None]
-    ) -> None:
+    def _deliver(self, opened: OpenRound, payloads: Sequence[Payload | None]) -> None:
         """Pass the payloads to the server, and count the bytes of broadcasts and replies."""
-        if self._processes is None:
-            opened.replies.accept_or_reject(payloads)
-            return
-        processes = [devices for devices in self._processes if opened.plan.slots_for(devices) != ()]
-        by_last_plan = defaultdict[int | None, list[tuple[int, ...]]](list)
-        for devices in processes:
-            by_last_plan[self._sent.get(devices)].append(devices)
-        for last_plan, alike in by_last_plan.items():
-            opened.broadcast.count_bytes(opened.byte_count, alike, last_plan)
-        opened.inbox.receive_simulated(processes, assignment, payloads)
-        self._sent.update(dict.fromkeys(processes, opened.plan.plan_id))
+        processes: Sequence[tuple[int, ...]] = self._processes
+        if opened.plan.participants is not None:
+            processes = [devices for devices in processes if opened.plan.slots_for(devices) != ()]
+        opened.broadcast.count_simulated(processes, self._sent, opened.byte_count)
+        opened.inbox.receive_simulated(processes, payloads)
+        self._sent = processes
 
 
 def simulate(
     prepared: Prepared, observe: Observer | None = None
 ) -> Iterator[tuple[ServerState, Outcome]]:
-    """Yield the server's state and the outcome after each round; nothing is encoded or recorded."""
-    simulation = Simulation(prepared, messages=False, observe=observe)
+    """Yield the server's state and the outcome after each round; nothing is recorded."""
+    simulation = Simulation(prepared, observe=observe)
     for _ in range(prepared.experiment.rounds):
         closed = simulation.run_round()
         yield closed.state, closed.outcome

@@ -29,9 +29,9 @@ from comlad.wire._events import (
 )
 from comlad.wire._inbox import Inbox, RejectedMessage
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad.wire._replies import encode_reply, reply_bound, reply_messages, transport_bound
 from comlad.wire._reports import encode_report, is_report, parse_report
 from comlad.wire._round_decoder import RoundDecoder
+from comlad.wire._uplink import reply_bound, reply_messages, transport_bound
 from comlad.wire._welcome import Welcome, decode_welcome, encode_welcome
 
 __all__ = [
@@ -56,7 +56,6 @@ __all__ = [
     "encode_join",
     "encode_ready",
     "encode_rejection",
-    "encode_reply",
     "encode_report",
     "encode_welcome",
     "estimator_state_bound",

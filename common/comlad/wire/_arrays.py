@@ -10,12 +10,13 @@ import numpy as np
 from google.protobuf.message import DecodeError
 from numpy.typing import DTypeLike
 
+from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import StateVectors
 from comlad.problems import Arrays
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
-from comlad.wire._pieces import Buffer, as_field, hash_pieces, total_size, windows
+from comlad.wire._pieces import as_field, total_size, windows
 
 # Well below gRPC's default limit of 4 MiB for a message.
 ARRAYS_CHUNK_BYTES = 2**20
@@ -48,7 +49,10 @@ class EncodedDataset:
 
     def digest(self) -> DatasetDigest:
         """Compute the digest that Welcome announces."""
-        return DatasetDigest(total_size(self.pieces), hash_pieces(self.pieces).digest())
+        sha256 = hashlib.sha256()
+        for piece in self.pieces:
+            sha256.update(piece)
+        return DatasetDigest(total_size(self.pieces), sha256.digest())
 
     def chunks(self) -> Iterator[tuple[bytes, int]]:
         """Serialised FetchDatasetResponses with all of it, and the payload bytes of each."""

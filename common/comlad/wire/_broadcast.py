@@ -1,38 +1,40 @@
-"""Broadcast a round: the messages that each device process is sent.
+"""Broadcast a round: the Round message with the model, for each device process.
 
 A stream is the gRPC stream of one device process, given as the ids of its devices; the position of
-a device there is its slot. Most of a round is the same for all streams, and is encoded once.
+a device there is its slot. The fields that are the same for all streams are serialised once, those
+of a stream's own devices follow. Protobuf allows fields in any order, so that the bytes of both
+together are one Round. They are kept as a list of pieces, one of them a view of the model.
 """
 
-import hashlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cache
+from typing import NamedTuple
 
+import numpy as np
+
+from comlad.compression import Buffer, encode_indices
 from comlad.experiment import Downlink
-from comlad.rounds import RoundPlan
-from comlad.runs import ByteCount, Direction, MessagePart
+from comlad.rounds import MASK_KEY_BYTES, RoundPlan
+from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import (
-    MAX_MESSAGE_BYTES,
-    Buffer,
-    chunk_size,
-    field_head,
-    hash_pieces,
-    message_sizes,
-    split_message,
-    total_size,
-)
-from comlad.wire._round import (
-    ROUND_FIELD,
-    encode_each_own,
-    encode_own,
-    encode_shared,
-    own_payload,
-    own_sizes,
-)
+from comlad.wire._pieces import as_field, chunk_size, split_message, total_size, varint_sizes
 
-# The largest shared part, in bytes, of broadcasts that are made for many streams at once.
-_SHORT_BYTES = 2**16
+_Stream = tuple[int, ...]
+
+_CHECKSUM_BYTES = 4
+# The field of the model, by its type.
+MODEL_FIELDS = {
+    "float32": pb.Round.MODEL_FLOAT32_FIELD_NUMBER,
+    "float64": pb.Round.MODEL_FLOAT64_FIELD_NUMBER,
+}
+
+
+class _Encoded(NamedTuple):
+    """Bytes in pieces, the payload that devices share among them, and the devices' own parts."""
+
+    pieces: list[Buffer]
+    payload: int
+    parts: Sequence[MessagePart] = ()
 
 
 class Broadcast:
@@ -50,213 +52,124 @@ class Broadcast:
     ) -> None:
         self.plan_id = plan.plan_id
         self._plan = plan
-        self._full = _SharedPart(*encode_shared(plan, downlink))
-        self._previous_id: int | None = None
+        self._full = _encode_shared(plan, downlink)
+        self._change, self._previous_id = self._full, None
         if previous is not None and downlink.delta:
-            change = _SharedPart(*encode_shared(plan, downlink, previous))
-            if change.size < self._full.size:
-                self._previous_id, self._change = previous.plan_id, change
-
-    def short_messages(
-        self,
-        streams: Sequence[tuple[int, ...]],
-        last_sent: int | None = None,
-    ) -> list[bytes] | None:
-        """A whole message for each of these streams; None if they are too long to make at once.
-
-        Args:
-            streams: At least one.
-            last_sent: The id of the last plan that was sent completely on all of them.
-        """
-        shared = self._shared_part(last_sent)
-        if shared.size > _SHORT_BYTES:
-            return None
-        return shared.messages(encode_each_own(self._plan, streams))
+            change = _encode_shared(plan, downlink, previous)
+            if total_size(change.pieces) < total_size(self._full.pieces):
+                self._change, self._previous_id = change, previous.plan_id
+        self._own_payload, self._own_sizes = _own_bytes(plan)
 
     def messages(
-        self,
-        devices: tuple[int, ...],
-        last_sent: int | None = None,
-        byte_count: Callable[[], ByteCount] | None = None,
+        self, stream: _Stream, last_sent: int | None, byte_count: Callable[[], ByteCount]
     ) -> Iterator[tuple[bytes, bool]]:
-        """The messages for one stream, each with whether it is the last one.
+        """The message for a stream, or its chunks, each with whether it is the last one.
 
         Args:
-            devices: The stream's.
-            last_sent: The id of the last plan that was sent completely on the stream.
+            stream: The stream.
+            last_sent: The id of the last plan that was sent completely on it.
             byte_count: Returns the byte count to which a message is added. It is called for each
                 chunk, since the next round may open before all are sent.
         """
-        shared, own = self._shared_part(last_sent), encode_own(self._plan, devices)
-        if (whole := shared.message(own)) is None:
-            return self._chunks(devices, shared, own, byte_count)
-        if byte_count is not None:
-            self._count_whole(byte_count(), [devices], shared, len(whole))
-        return iter([(whole, True)])
+        shared = self._change if last_sent == self._previous_id else self._full
+        messages = self._encode(shared, stream)
+        for number, (pieces, payload, parts) in enumerate(messages, 1):
+            byte_count().add_message(Direction.DOWN, [stream], total_size(pieces), payload, parts)
+            yield b"".join(pieces), number == len(messages)
 
-    def _chunks(
-        self,
-        devices: tuple[int, ...],
-        shared: "_SharedPart",
-        own: bytes,
-        byte_count: Callable[[], ByteCount] | None,
-    ) -> Iterator[tuple[bytes, bool]]:
-        size, start = self._sent_size(shared, own), 0
-        for message in split_message(
-            pb.TrainResponse,
-            self.plan_id,
-            shared.with_own(own),
-            lambda: shared.digest(own),
-            chunk=self._chunk_size,
-        ):
-            end = start + len(message)
-            if byte_count is not None:
-                self._count_chunk(byte_count(), devices, shared, range(start, end), size)
-            yield message, end == size
-            start = end
-
-    def message(self, devices: Sequence[int], last_sent: int | None = None) -> bytes:
-        """The same as one message of any size."""
-        return b"".join(self._shared_part(last_sent).with_own(encode_own(self._plan, devices)))
-
-    def count_bytes(
-        self,
-        byte_count: ByteCount,
-        streams: Sequence[tuple[int, ...]],
-        last_sent: int | None = None,
+    def count_simulated(
+        self, streams: Sequence[_Stream], with_previous: Sequence[_Stream], byte_count: ByteCount
     ) -> None:
-        """Count the bytes of all messages for these streams, without making them."""
-        self._count_streams(
-            byte_count,
-            streams,
-            self._shared_part(last_sent),
-            encode_each_own(self._plan, streams),
-        )
+        """Count the bytes of `messages` for streams, of which some have the previous plan."""
+        groups = [(self._full, streams)]
+        if self._change is not self._full:
+            known = set(with_previous).intersection(streams)
+            groups = [(self._change, [*known]), (self._full, [*set(streams) - known])]
+        for shared, group in groups:
+            for alike in alike_streams(group, self._own_sizes):
+                for pieces, payload, parts in self._encode(shared, alike[0]):
+                    size = total_size(pieces)
+                    byte_count.add_message(Direction.DOWN, alike, size, payload, parts)
 
-    def _count_streams(
-        self,
-        byte_count: ByteCount,
-        streams: Sequence[tuple[int, ...]],
-        shared: "_SharedPart",
-        own: Sequence[bytes],
-    ) -> None:
-        """Count the whole broadcasts to these streams; those of equal size at once."""
-        if max(map(len, streams)) > 1:
-            for devices, part in zip(streams, own, strict=True):
-                self._count_whole(byte_count, [devices], shared, self._sent_size(shared, part))
-            return
-        sizes = list(map(len, own))
-        for own_size in set(sizes):
-            alike = [
-                devices for devices, size in zip(streams, sizes, strict=True) if size == own_size
-            ]
-            part = own[sizes.index(own_size)]
-            self._count_whole(byte_count, alike, shared, self._sent_size(shared, part))
-
-    def _count_whole(
-        self,
-        byte_count: ByteCount,
-        streams: Sequence[tuple[int, ...]],
-        shared: "_SharedPart",
-        size: int,
-    ) -> None:
-        """Count `size` bytes with a whole broadcast for each of these streams."""
-        byte_count.count_message(Direction.DOWN, size, len(streams))
-        payload, parts = shared.payload, self._own_parts(streams[0])
-        byte_count.add_message(Direction.DOWN, streams, size, payload, parts)
-
-    def _count_chunk(
-        self,
-        byte_count: ByteCount,
-        devices: tuple[int, ...],
-        shared: "_SharedPart",
-        sent: range,
-        size: int,
-    ) -> None:
-        """Count the bytes in the range `sent` of a broadcast of `size` bytes.
-
-        As if framing were sent first and each device's own bytes last: a broadcast that is broken
-        off then never counts more payload than was sent.
-        """
-        slots = self._plan.slots_for(devices)
-        count = len(devices) if slots is None else len(slots)
-        framing = size - shared.payload - self._own_payload * count
-        start, end = (
-            min(max(offset - framing, 0), shared.payload) for offset in (sent.start, sent.stop)
-        )
-        parts = self._own_parts(devices) if sent.stop == size else ()
-        byte_count.count_message(Direction.DOWN, len(sent))
-        byte_count.add_message(Direction.DOWN, [devices], len(sent), end - start, parts)
-
-    def _own_parts(self, devices: tuple[int, ...]) -> Sequence[MessagePart]:
-        """The devices' own parts of a broadcast."""
-        payload = self._own_payload
-        if len(devices) == 1:  # all bytes count for the device, so that the size does not matter
-            return (MessagePart(0, payload, payload),) if payload else ()
-        slots, sizes = self._plan.slots_for(devices), self._own_sizes
-        return [
-            MessagePart(slot, payload, sizes[devices[slot]])
-            for slot in (range(len(devices)) if slots is None else slots)
+    def _encode(self, shared: _Encoded, stream: _Stream) -> list[_Encoded]:
+        """The message with the shared part and a stream's own, or its chunks."""
+        plan = self._plan
+        fields = [*shared.pieces, _encode_own(plan, stream)]
+        whole = as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
+        chunks = split_message(pb.TrainResponse, self.plan_id, whole, chunk_size(len(plan.tasks)))
+        parts = [
+            MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
+            for slot in plan.slots_for(stream) or range(len(stream))
         ]
-
-    @cached_property
-    def _chunk_size(self) -> int:
-        """The bytes of a chunk."""
-        return chunk_size(len(self._plan.tasks))
-
-    @cached_property
-    def _own_payload(self) -> int:
-        """The payload bytes of each device in a stream's own part."""
-        return own_payload(self._plan)
-
-    @cached_property
-    def _own_sizes(self) -> dict[int, int]:
-        """The bytes of each device in a stream's own part, by id."""
-        return own_sizes(self._plan)
-
-    def _shared_part(self, last_sent: int | None) -> "_SharedPart":
-        is_previous = last_sent is not None and last_sent == self._previous_id
-        return self._change if is_previous else self._full
-
-    def _sent_size(self, shared: "_SharedPart", own: bytes) -> int:
-        size = total_size(shared.with_own(own))
-        return sum(message_sizes(pb.TrainResponse, self.plan_id, size, chunk=self._chunk_size))
+        # Bytes count as if framing were sent first and the devices' own parts last: a broadcast
+        # that is broken off then never counts more payload than was sent.
+        messages, left, room = list[_Encoded](), shared.payload, -self._own_payload * len(parts)
+        for pieces in reversed(list(chunks)):
+            room += total_size(pieces)
+            payload = min(left, max(room, 0))
+            messages.append(_Encoded(pieces, payload, () if messages else parts))
+            left, room = left - payload, room - payload
+        return messages[::-1]
 
 
-class _SharedPart:
-    """The part of a Round that is the same for all streams.
+def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
+    """The part of a Round for all devices; with `base`, only the changes of that plan's model."""
+    kind = downlink.model or f"float{8 * plan.model.itemsize}"
+    model = np.ascontiguousarray(plan.model, "<f4" if kind == "float32" else "<f8")
+    message = pb.Round(
+        round=plan.round,
+        plan_id=plan.plan_id,
+        common_mask_key=plan.common_mask_key,
+        full_round=plan.full_round,
+    )
+    if plan.permutation is not None:
+        message.permutation = plan.permutation.astype(index_type(len(plan.tasks))).tobytes()
+    payload = len(plan.common_mask_key) + len(message.permutation)
+    if base is None:
+        # With the model first, its offset in a message of 16 KiB to 2 MiB is 8, so that a device
+        # can use it where it is.
+        field = as_field(MODEL_FIELDS[kind], [model.view(np.uint8).data])
+        return _Encoded([*field, message.SerializeToString()], payload + model.nbytes)
+    bits = np.dtype(f"u{plan.model.itemsize}")
+    changed = np.flatnonzero(plan.model.view(bits) != base.model.view(bits))
+    values, indices = model[changed].tobytes(), encode_indices(changed, len(model))
+    message.model_change.base_plan_id, message.model_change.indices = base.plan_id, indices
+    setattr(message.model_change, kind, values)
+    return _Encoded([message.SerializeToString()], payload + len(values) + len(indices))
 
-    Args:
-        pieces: Its bytes.
-        payload: The number of payload bytes among them.
-    """
 
-    def __init__(self, pieces: list[Buffer], payload: int) -> None:
-        self.payload = payload
-        self.size = total_size(pieces)
-        self._pieces = pieces
-        # By the size of a stream's own part, the hash of everything before it.
-        self._hashes: dict[int, hashlib._Hash] = {}
+def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:
+    """The part of a Round for the devices of one stream."""
+    slots, message = plan.slots_for(devices), pb.Round()
+    rows = list(devices) if slots is None else [devices[slot] for slot in slots]
+    message.slots.extend(slots or ())
+    message.tasks.extend(plan.tasks[rows].tolist())
+    if plan.mask_keys:
+        message.mask_keys = b"".join([plan.mask_keys[row] for row in rows])
+    if plan.subsets is not None:
+        message.subsets = plan.subsets[rows].astype(index_type(len(plan.tasks))).tobytes()
+    if plan.last_accepted is not None:
+        message.last_accepted.extend([plan.last_accepted[row].next_round for row in rows])
+        message.state_checksums.extend([plan.last_accepted[row].checksum for row in rows])
+    return message.SerializeToString()
 
-    def with_own(self, own: bytes) -> list[Buffer]:
-        """The serialised TrainResponse with this part and a stream's own part."""
-        return [field_head(ROUND_FIELD, self.size + len(own)), *self._pieces, own]
 
-    def message(self, own: bytes) -> bytes | None:
-        """The serialised TrainResponse, if it may be sent as one message."""
-        pieces = self.with_own(own)
-        return b"".join(pieces) if total_size(pieces) <= MAX_MESSAGE_BYTES else None
+def _own_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
+    """The payload of a device in `_encode_own`, and by id all its bytes; 0 if it takes no part."""
+    subsets = 0 if plan.subsets is None else plan.subsets.shape[1]
+    payload = MASK_KEY_BYTES * bool(plan.mask_keys) + subsets * index_type(len(plan.tasks)).itemsize
+    sizes = payload + varint_sizes(plan.tasks)
+    if plan.last_accepted is not None:
+        sizes += varint_sizes([each.next_round for each in plan.last_accepted]) + _CHECKSUM_BYTES
+    if plan.participants is not None:
+        sizes *= np.bincount(plan.participants, minlength=len(sizes))
+    return payload, sizes.tolist()
 
-    def messages(self, own: Sequence[bytes]) -> list[bytes]:
-        """The serialised TrainResponse for each of these parts."""
-        sizes = list(map(len, own))
-        before = {size: b"".join(self.with_own(bytes(size))[:-1]) for size in set(sizes)}
-        return [before[size] + part for size, part in zip(sizes, own, strict=True)]
 
-    def digest(self, own: bytes) -> bytes:
-        """The SHA-256 of the TrainResponse."""
-        if (size := len(own)) not in self._hashes:
-            self._hashes[size] = hash_pieces(self.with_own(own)[:-1])
-        digest = self._hashes[size].copy()
-        digest.update(own)
-        return digest.digest()
+@cache
+def index_type(count: int) -> np.dtype[np.unsignedinteger]:
+    """The smallest type for subset indices below `count`."""
+    for name in ("<u1", "<u2"):
+        if count <= 2 ** (8 * np.dtype(name).itemsize):
+            return np.dtype(name)
+    return np.dtype("<u4")

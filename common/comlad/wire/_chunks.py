@@ -1,6 +1,5 @@
 """Join the chunks of large messages: of rounds at a device, of replies at the server."""
 
-import hashlib
 from collections import Counter
 
 from comlad.errors import MessageError, Status
@@ -26,16 +25,14 @@ class Assembly:
         self._max_bytes = max_bytes
         self._padding = -aligned % 8
         self._data = bytearray(self._padding)
-        self._hash = hashlib.sha256()
 
     def add(self, chunk: pb.Chunk) -> bytearray | None:
         """Add the next chunk; returns the message after the last one.
 
         Raises:
-            MessageError: It is not the next chunk, too short or too long, or the digest of the
-                message is wrong. The assembly cannot be used any more.
+            MessageError: It is not the next chunk, too short or too long. The message is lost.
         """
-        data, is_last, offset = chunk.data, bool(chunk.sha256), len(self._data) - self._padding
+        data, is_last, offset = chunk.data, chunk.last, len(self._data) - self._padding
         if chunk.plan_id != self.plan_id:
             raise MessageError(f"a chunk of plan {chunk.plan_id}: must be of {self.plan_id}")
         if chunk.offset != offset:
@@ -48,12 +45,8 @@ class Assembly:
                 Status.RESOURCE_EXHAUSTED,
             )
         self._data += data
-        self._hash.update(data)
         if not is_last:
             return None
-        if (digest := self._hash.digest()) != chunk.sha256:
-            right = chunk.sha256[: len(digest)].hex()
-            raise MessageError(f"chunks with digest {digest.hex()}: must be {right}")
         del self._data[: self._padding]  # without moving the rest
         return self._data
 

@@ -27,7 +27,7 @@ class ReadyCounts(NamedTuple):
     held_out: tuple[int, ...] = ()
 
 
-def parse_request(data: bytes | bytearray, max_bytes: int) -> pb.TrainRequest:
+def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
     """Parse a message of a device process; raises MessageError if it is too large or malformed."""
     if len(data) > max_bytes:
         raise MessageError(
@@ -35,7 +35,7 @@ def parse_request(data: bytes | bytearray, max_bytes: int) -> pb.TrainRequest:
             Status.RESOURCE_EXHAUSTED,
         )
     try:
-        return pb.TrainRequest.FromString(data)  # type: ignore[arg-type]  # a bytearray, too
+        return pb.TrainRequest.FromString(data)  # type: ignore[arg-type]  # a view, too
     except DecodeError as error:
         raise MessageError("bytes that are not a TrainRequest") from error
 

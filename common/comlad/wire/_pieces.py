@@ -4,11 +4,14 @@ So the model and long dense vectors are sent without a copy: their protobuf fiel
 hand around a view of the array. A message of more than 4 MiB is sent in chunks.
 """
 
-import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import pairwise
 
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from comlad.compression import Buffer
 from comlad.v1 import training_pb2 as pb
 
 # gRPC's default limit for a received message.
@@ -17,63 +20,28 @@ MAX_MESSAGE_BYTES = 2**22
 # stream buffers one or two.
 CHUNK_BYTES = 2**18
 
-# Bytes, or a view of an array as single bytes.
-Buffer = bytes | memoryview
-
 _Event = type[pb.TrainRequest] | type[pb.TrainResponse]
-_DATA = pb.Chunk.DESCRIPTOR.fields_by_name["data"].number
 _LENGTH_DELIMITED = 2
 
 
 def split_message(
-    event: _Event,
-    plan_id: int,
-    pieces: Sequence[Buffer],
-    digest: Callable[[], bytes] | None = None,
-    limit: int = MAX_MESSAGE_BYTES,
-    *,
-    chunk: int = CHUNK_BYTES,
-) -> Iterator[bytes]:
-    """Yield a serialised message as it is, or split into messages with its chunks.
+    event: _Event, plan_id: int, pieces: list[Buffer], chunk: int = CHUNK_BYTES
+) -> Iterator[list[Buffer]]:
+    """Yield the pieces of a message as they are, or if it is too large, those of each chunk.
 
     Args:
         event: The type of the message.
         plan_id: Of its Round or Reply.
         pieces: Its bytes.
-        digest: Computes its SHA-256; default: by hashing the pieces.
-        limit: The largest size in bytes that is not split.
         chunk: The bytes of the message in each chunk.
     """
-    if len(pieces) == 1 and len(whole := pieces[0]) <= limit:  # a short message
-        yield bytes(whole)
-        return
-    size = total_size(pieces)
-    if size <= limit:
-        yield b"".join(pieces)
+    if (size := total_size(pieces)) <= MAX_MESSAGE_BYTES:
+        yield pieces
         return
     for start, end in _bounds(size, chunk):
-        sha256 = b"" if end < size else digest() if digest else hash_pieces(pieces).digest()
-        head = _chunk_head(event, plan_id, start, end - start, sha256)
-        yield b"".join((head, *_window(pieces, start, end)))
-
-
-def message_sizes(
-    event: _Event,
-    plan_id: int,
-    size: int,
-    limit: int = MAX_MESSAGE_BYTES,
-    *,
-    chunk: int = CHUNK_BYTES,
-) -> list[int]:
-    """The bytes of each message into which `split_message` splits one of `size` bytes."""
-    if size <= limit:
-        return [size]
-    return [
-        len(_chunk_head(event, plan_id, start, end - start, bytes(32) if end == size else b""))
-        + end
-        - start
-        for start, end in _bounds(size, chunk)
-    ]
+        head = pb.Chunk(plan_id=plan_id, offset=start, last=end == size).SerializeToString()
+        data = as_field(pb.Chunk.DATA_FIELD_NUMBER, [*_window(pieces, start, end)])
+        yield as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
 
 
 def chunk_size(receivers: int) -> int:
@@ -91,14 +59,6 @@ def windows(pieces: Sequence[Buffer], size: int) -> Iterator[bytes]:
         yield b"".join(_window(pieces, start, end))
 
 
-def hash_pieces(pieces: Iterable[Buffer]) -> "hashlib._Hash":
-    """Hash all pieces with SHA-256; more can be added."""
-    state = hashlib.sha256()
-    for piece in pieces:
-        state.update(piece)
-    return state
-
-
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
     """Bytes or a serialised message as a field of another message."""
     return [field_head(number, total_size(pieces)), *pieces]
@@ -110,14 +70,9 @@ def field_head(number: int, size: int) -> bytes:
     return varint(number << 3 | _LENGTH_DELIMITED) + varint(size)
 
 
-def field_size(size: int) -> int:
-    """The bytes of a field, with a number below 16, that has `size` bytes."""
-    return 1 + varint_size(size) + size
-
-
-def varint_size(number: int) -> int:
-    """The bytes of a number of at least 0 as a varint."""
-    return (number.bit_length() + 6) // 7 or 1
+def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
+    """The bytes of each number, from 0 to 2^35 − 1, as a varint."""
+    return np.searchsorted([0, 2**7, 2**14, 2**21, 2**28], np.asarray(numbers), side="right")
 
 
 def total_size(pieces: Iterable[Buffer]) -> int:
@@ -136,14 +91,6 @@ def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryvi
         if start < len(piece) and end > 0:
             yield memoryview(piece)[max(start, 0) : end]
         start, end = start - len(piece), end - len(piece)
-
-
-def _chunk_head(event: _Event, plan_id: int, offset: int, size: int, sha256: bytes) -> bytes:
-    """A serialised message with a chunk, up to the chunk's data, which come last."""
-    fields = pb.Chunk(plan_id=plan_id, offset=offset, sha256=sha256).SerializeToString()
-    fields += field_head(_DATA, size)
-    number = event.DESCRIPTOR.fields_by_name["chunk"].number
-    return field_head(number, len(fields) + size) + fields
 
 
 def varint(number: int) -> bytes:

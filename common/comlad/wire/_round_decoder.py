@@ -8,16 +8,15 @@ import numpy as np
 from google.protobuf.message import DecodeError
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.compression import Sparse, mask_scope
+from comlad.compression import decode_indices, mask_scope
 from comlad.errors import MessageError
 from comlad.estimators import keeps_device_state
-from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted
+from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Download
 from comlad.wire._events import parse_response
 from comlad.wire._pieces import field_head
-from comlad.wire._round import MODEL_FIELDS, ROUND_FIELD, index_type
-from comlad.wire._vectors import RawVector
 from comlad.wire._welcome import Welcome
 
 # What a message is to a device process.
@@ -26,6 +25,7 @@ _Model = NDArray[Any]
 
 # The types in which models are sent.
 _TYPES: dict[str, np.dtype[Any]] = {"float64": np.dtype("<f8"), "float32": np.dtype("<f4")}
+_ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
 # Larger than the tag and length of a Round.
 _HEAD_BYTES = 12
 
@@ -44,11 +44,9 @@ class RoundDecoder:
         first_task, in_order = np.zeros(1, np.intp), np.arange(welcome.device_count)
         self._load = welcome.coding.subsets(first_task, in_order).shape[1]
         self._index_type = index_type(welcome.device_count)
-        self._every_subset = set(range(welcome.device_count))
         scope = mask_scope(welcome.compressor)
         self._common_key_bytes = MASK_KEY_BYTES if scope == "round" else 0
         self._key_bytes = MASK_KEY_BYTES if scope == "device" else 0  # of each device
-        self._has_keys = scope != "none"
         self._has_state = keeps_device_state(welcome.estimator)
         # The tag and length of a model in each type.
         self._model_heads = [
@@ -95,7 +93,7 @@ class RoundDecoder:
         size = len(data)
         for head, dtype in self._model_heads:
             first = data.find(head, 0, _HEAD_BYTES)
-            if first < 0 or data[:first] != field_head(ROUND_FIELD, size - first):
+            if first < 0 or data[:first] != field_head(_ROUND_FIELD, size - first):
                 continue
             start = first + len(head)
             end = start + dtype.itemsize * self._dimension
@@ -131,8 +129,7 @@ class RoundDecoder:
         else:
             permutation = self._decode_permutation(order)
         common, keys = message.common_mask_key, message.mask_keys
-        if common or keys or self._has_keys:
-            self._check_keys(common, keys, devices)
+        self._check_keys(common, keys, devices)
         if model is None:
             model = self._decode_model(message)
         elif message.WhichOneof("model") is not None:
@@ -145,7 +142,7 @@ class RoundDecoder:
             np.array(tasks, np.intp),
             subsets,
             common,
-            _split_keys(keys) if keys else (),
+            split_keys(keys),
             message.full_round,
             self._decode_last_accepted(message, devices) if self._has_state else None,
             tuple(slots) or None,
@@ -176,18 +173,21 @@ class RoundDecoder:
                 f"a change of the model of plan {change.base_plan_id}: "
                 "must be of the plan received before"
             )
-        payload = RawVector.of_sparse(change.changed).decode(self._dimension)
-        assert isinstance(payload, Sparse)  # as made by `of_sparse`
+        kind = change.WhichOneof("values") or "float64"
+        data, dtype = getattr(change, kind), _TYPES[kind]
+        count, rest = divmod(len(data), dtype.itemsize)
+        if rest or count > self._dimension:
+            requirement = f"must be at most {self._dimension} whole {kind} numbers"
+            raise MessageError(f"a change of {len(data)} bytes: {requirement}")
         model = previous.model.copy()
-        model[payload.indices] = payload.floats()
+        model[decode_indices(change.indices, count, self._dimension)] = np.frombuffer(data, dtype)
         return model
 
     def _decode_permutation(self, data: bytes) -> NDArray[np.intp]:
         if len(data) != (right := self._device_count * self._index_type.itemsize):
             raise MessageError(f"a permutation of {len(data)} bytes: must be {right}")
-        is_bytes = self._index_type.itemsize == 1
-        permutation = list(data) if is_bytes else np.frombuffer(data, self._index_type).tolist()
-        if set(permutation) != self._every_subset:
+        permutation = np.frombuffer(data, self._index_type).tolist()
+        if set(permutation) != set(range(self._device_count)):
             raise MessageError("a permutation without some subsets: must have each once")
         return np.array(permutation, np.intp)
 
@@ -217,8 +217,3 @@ class RoundDecoder:
         if len(checksums) != devices:
             raise MessageError(f"{len(checksums)} state checksums: must be {devices}")
         return tuple(map(LastAccepted, rounds, checksums))
-
-
-def _split_keys(keys: bytes) -> tuple[bytes, ...]:
-    starts = range(0, len(keys), MASK_KEY_BYTES)
-    return tuple([keys[start : start + MASK_KEY_BYTES] for start in starts])

@@ -3,9 +3,9 @@
 //
 //     node device.js HOST:PORT IDS PROTO_DIRECTORY
 //
-// It supports linear and softmax regression, local steps, the cyclic code, and two compressors:
-// identity, and random-sparsification of coordinates that the server chooses. It ends with an error
-// in an experiment that needs anything else.
+// It supports linear and softmax regression, local steps, the cyclic code, and three compressors in
+// float32 or float64: identity, top-k, and random-sparsification of coordinates that the server
+// chooses. It ends with an error in an experiment that needs anything else.
 
 const { createHash } = require('node:crypto');
 const grpc = require('@grpc/grpc-js');
@@ -83,14 +83,15 @@ function sumOverSteps({ gradient, weight }, { count, learning_rate: rate }, x, k
 }
 
 function checkSupport({ problem, coding, estimator, compressors, batch }) {
-  const [{ kind, parameters }] = compressors, { index } = JSON.parse(parameters);
+  const [{ kind, parameters }] = compressors, { index, values } = JSON.parse(parameters);
   const masks = kind === 'random-sparsification' && ['seeded', 'common'].includes(index);
   const parts = {
     [`problem ${problem.kind}`]: problem.kind in PROBLEMS,
     'data of the devices': JSON.parse(problem.parameters).data !== 'devices',
     [`coding ${coding.kind}`]: coding.kind === 'cyclic',
     [`estimator ${estimator.kind}`]: estimator.kind === 'plain',
-    [`compressor ${kind} with index ${index}`]: kind === 'identity' || masks,
+    [`compressor ${kind} with index ${index}`]: ['identity', 'top-k'].includes(kind) || masks,
+    [`values ${values}`]: ['float32', 'float64'].includes(values),
     'a chain of compressors': compressors.length === 1,
     minibatches: batch === 0,
   };
@@ -120,15 +121,31 @@ function maskOf(key, length, keep) {
   return range(length).filter((q) => drawn.has(q) === (2 * keep <= length));
 }
 
+function riceCode(indices, length) {
+  const k = indices.length, gaps = indices.map((q, j) => q - (indices[j - 1] ?? -1) - 1);
+  let w = 0;
+  while (27 * k * 2 ** (w + 1) <= 13 * (2 * length - k)) w++;
+  const low = gaps.flatMap((g) => range(w).map((place) => (g >>> place) & 1));
+  const bits = low.concat(gaps.flatMap((g) => [...Array(g >>> w).fill(0), 1]));
+  const code = Buffer.alloc(Math.ceil(bits.length / 8));
+  bits.forEach((bit, j) => { code[j >> 3] |= bit << j % 8; });
+  return code;
+}
+
 function compress({ kind, parameters }, vector, key) {
   const { values: type, keep, scaled } = JSON.parse(parameters);
   const encode = (values) => {
     const array = type === 'float32' ? Float32Array.from(values) : Float64Array.from(values);
-    return { [type]: Buffer.from(array.buffer) };
+    return Buffer.from(array.buffer);
   };
-  if (kind === 'identity') return { dense: encode(vector) };
+  if (kind === 'identity') return { values: encode(vector) };
+  if (kind === 'top-k') {
+    const bySize = range(vector.length).sort((p, q) => Math.abs(vector[q]) - Math.abs(vector[p]));
+    const kept = bySize.slice(0, keep).sort((p, q) => p - q);
+    return { values: encode(kept.map((q) => vector[q])), indices: riceCode(kept, vector.length) };
+  }
   const scale = scaled ? vector.length / keep : 1;
-  return { masked: encode(maskOf(key, vector.length, keep).map((q) => vector[q] * scale)) };
+  return { values: encode(maskOf(key, vector.length, keep).map((q) => vector[q] * scale)) };
 }
 
 function replyTo(round, { device_count: N, coding, compressors }, gradient) {

@@ -6,7 +6,7 @@ from attack_samples import view_of
 from samples import dense, fresh_rng
 
 from comlad.attacks import QuantizerRange
-from comlad.compression import COMPRESSORS, Payload
+from comlad.compression import COMPRESSORS, Payload, matches_its_bytes
 
 OWN = fresh_rng().normal(0, 1, 40)
 
@@ -37,7 +37,7 @@ class TestWithAQuantizer:
         payload = QuantizerRange()(view_of([OWN, OWN], compressor=compressor))
 
         assert isinstance(payload, Payload)
-        compressor.check_payload(payload, 40)
+        assert matches_its_bytes(payload, compressor, 40, b"")
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def ids(tables: list[dict[str, Any]]) -> str:
 
 def sent(compressor: Compressor, vector: Vector) -> NDArray[np.float64]:
     source = draws()
-    return np.array([dense(compressor.compress(vector, source)) for _ in range(DRAWS)])
+    return np.array([dense(compressor.compress(vector, source), len(vector)) for _ in range(DRAWS)])
 
 
 @pytest.mark.parametrize("vector", VECTORS.values(), ids=VECTORS)

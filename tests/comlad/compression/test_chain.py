@@ -2,18 +2,15 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import dense, draws, fresh_rng
+from samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.compression import (
     COMPRESSORS,
     Chain,
-    Dense,
     Identity,
-    Masked,
     Qsgd,
     RandomSparsification,
     ScaledSign,
-    Sparse,
     StochasticQuantization,
     TernGrad,
     TopK,
@@ -37,9 +34,8 @@ def test_compresses_the_kept_values() -> None:
 
     payload = Chain(TopK(3), ScaledSign()).compress(vector, draws())
 
-    assert payload.indices.tolist() == [1, 3, 4]
-    assert dense(payload).tolist() == [0, -4, 0, 4, -4]
-    assert payload.describe() == "sparse sign, 3 values"
+    assert kept_indices(payload) == [1, 3, 4]
+    assert dense(payload, 5).tolist() == [0, -4, 0, 4, -4]
 
 
 @pytest.mark.parametrize("values", ["float32", "float64"])
@@ -49,7 +45,7 @@ def test_rounds_the_kept_values_to_the_type_of_stage_1(values: Any) -> None:
     payload = Chain(TopK(2, values=values), ScaledSign()).compress(vector, draws())
 
     rounded = float(np.dtype(values).type(0.1))  # as a float: a float32 is equal to 0.1 itself
-    assert payload.floats().tolist() == [rounded, -rounded]
+    assert payload.values.tolist() == [rounded, -rounded]
 
 
 def test_stages_draw_one_after_the_other() -> None:
@@ -58,9 +54,9 @@ def test_stages_draw_one_after_the_other() -> None:
     payload = Chain(RandomSparsification(5), Qsgd(3)).compress(vector, draws(4))
 
     kept = RandomSparsification(5).compress(vector, source)
-    expected = Qsgd(3).compress(kept.floats(), source)
-    assert payload.indices.tolist() == kept.indices.tolist()
-    assert payload.floats().tobytes() == expected.floats().tobytes()
+    expected = Qsgd(3).compress(kept.values.astype(np.float64), source)
+    assert kept_indices(payload) == kept_indices(kept)
+    assert payload.values.tobytes() == expected.values.tobytes()
 
 
 def test_uses_the_mask_of_stage_1() -> None:
@@ -69,8 +65,7 @@ def test_uses_the_mask_of_stage_1() -> None:
     payload = chain.compress(np.arange(8.0), draws(mask_key=key))
 
     assert mask_scope(chain) == "round"
-    assert isinstance(payload, Masked)
-    assert payload.indices.tolist() == chain.mask(8, key).tolist() == COMMON.mask(8, key).tolist()
+    assert kept_indices(payload) == chain.mask(8, key).tolist() == COMMON.mask(8, key).tolist()
     assert mask_scope(Chain(RandomSparsification(3, "seeded"), TernGrad())) == "device"
     assert mask_scope(Chain(RandomSparsification(3), TernGrad())) == "none"
     assert mask_scope(Chain(TopK(3), TernGrad())) == "none"
@@ -103,7 +98,7 @@ class TestTheory:
         vector = np.array([1.0, -1, 1, -1, 1, 1, -1, -1, 1, -1, 1, -1])
 
         errors = [
-            ((dense(chain.compress(vector, source)) - vector) ** 2).sum() for _ in range(4000)
+            ((dense(chain.compress(vector, source), 12) - vector) ** 2).sum() for _ in range(4000)
         ]
 
         expected = (3 * 2 - 1) * 12
@@ -132,7 +127,8 @@ class TestTheory:
         for _ in range(20):
             vector = rng.standard_cauchy(12)
             errors = [
-                ((dense(chain.compress(vector, source)) - vector) ** 2).sum() for _ in range(200)
+                ((dense(chain.compress(vector, source), 12) - vector) ** 2).sum()
+                for _ in range(200)
             ]
             allowed = (1 - alpha) * (vector**2).sum()
             assert np.mean(errors) <= allowed + 4.5 * np.std(errors) / np.sqrt(200)
@@ -166,7 +162,7 @@ class TestRefuses:
 
         assert message.startswith("[[compressor]] stage 1 kind = 'identity': must be a sparsifier")
 
-    @pytest.mark.parametrize("index", ["gaps", "common"])
+    @pytest.mark.parametrize("index", ["auto", "common"])
     def test_two_sparsifiers(self, index: str) -> None:
         message = refusal(
             {"kind": "top-k", "keep": 5},
@@ -199,25 +195,10 @@ class TestRefuses:
 
     def test_payloads_with_another_range(self) -> None:
         chain = Chain(TopK(2), StochasticQuantization((-1.0, 1.0)))
-        honest = chain.compress(np.arange(6.0), draws())
         other = Chain(TopK(2), StochasticQuantization()).compress(np.arange(6.0), draws())
 
-        chain.check_payload(honest, 6)
-        with pytest.raises(MessageError) as caught:
-            chain.check_payload(other, 6)
-
-        assert str(caught.value) == (
-            "sparse two-level, 2 values: must be sparse, "
-            "2 values as StochasticQuantization(range=(-1.0, 1.0)) makes them"
-        )
-
-    def test_payloads_with_indices_under_a_mask(self) -> None:
-        chain, values = Chain(COMMON, TernGrad()), TernGrad().compress(np.ones(3), draws()).values
-
-        chain.check_payload(Masked(8, np.arange(3), values), 8)
-        for payload in (Sparse(8, np.arange(3), values), Dense(values)):
-            with pytest.raises(MessageError, match=r": must be masked, 3 values as TernGrad\(\)"):
-                chain.check_payload(payload, 8)
+        with pytest.raises(MessageError, match=r"^the range \[4.0, 5.0\]: must be \[-1.0, 1.0\]$"):
+            chain.read(other.value_bytes, other.index_bytes, 6, None)
 
 
 def test_one_compressor_stays_itself() -> None:

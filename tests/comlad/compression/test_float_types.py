@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
+from numpy.random import Generator
 from numpy.typing import NDArray
-from samples import fresh_rng, repeatable
+from samples import dense, fresh_rng, repeatable
 
-from comlad.compression._float_types import to_bfloat16, to_float16
+from comlad.compression import Draws, Identity, Payload
 
 GREATEST = float(np.finfo(np.float64).max)
 GREATEST_FLOAT16 = 65_504 * 2.0**1008
@@ -30,6 +31,18 @@ moderate = hnp.arrays(
     st.integers(1, 8),
     elements=st.floats(-GREATEST_BFLOAT16, GREATEST_BFLOAT16) | st.floats(-1e-36, 1e-36),
 )
+
+
+def to_float16(vector: NDArray[np.float64], rng: Generator) -> Payload:
+    return Identity("float16").compress(vector, Draws(lambda: rng))
+
+
+def to_bfloat16(vector: NDArray[np.float64], rng: Generator) -> Payload:
+    return Identity("bfloat16").compress(vector, Draws(lambda: rng))
+
+
+def exponent_of(payload: Payload) -> int:
+    return int.from_bytes(payload.value_bytes[:2], "little", signed=True)
 
 
 def power_below(value: float | Fraction) -> int:
@@ -57,13 +70,13 @@ def round_exactly(vector: NDArray[np.float64], significant: int, smallest: int) 
 def test_float16_agrees_with_exact_fractions(vector: NDArray[np.float64]) -> None:
     sent = to_float16(vector, fresh_rng(9))
 
-    assert sent.floats().tolist() == round_exactly(vector, 11, sent.exponent - 24)
+    assert sent.values.tolist() == round_exactly(vector, 11, exponent_of(sent) - 24)
 
 
 @settings(repeatable, max_examples=80)
 @given(moderate)
 def test_bfloat16_agrees_with_exact_fractions(vector: NDArray[np.float64]) -> None:
-    assert to_bfloat16(vector, fresh_rng(9)).floats().tolist() == round_exactly(vector, 8, -133)
+    assert to_bfloat16(vector, fresh_rng(9)).values.tolist() == round_exactly(vector, 8, -133)
 
 
 @settings(repeatable, max_examples=80)
@@ -71,17 +84,17 @@ def test_bfloat16_agrees_with_exact_fractions(vector: NDArray[np.float64]) -> No
 def test_float16_exponent_uses_the_whole_range(vector: NDArray[np.float64]) -> None:
     sent = to_float16(vector, fresh_rng())
 
-    greatest = np.abs(sent.halves.astype(np.float64)).max()
+    greatest = np.abs(np.frombuffer(sent.value_bytes[2:], "<f2").astype(np.float64)).max()
     if not vector.any():
-        assert (sent.exponent, greatest) == (0, 0)
+        assert (exponent_of(sent), greatest) == (0, 0)
     elif abs(vector).max() < 2.0**-1036:
-        assert sent.exponent == -1050
+        assert exponent_of(sent) == -1050
         assert greatest > 0
     elif abs(vector).max() >= 2.0**1023:
-        assert sent.exponent == 1008
+        assert exponent_of(sent) == 1008
         assert greatest >= 2**15
     else:
-        assert -1050 <= sent.exponent <= 1008
+        assert -1050 <= exponent_of(sent) <= 1008
         assert 2**14 <= greatest <= 2**15
 
 
@@ -100,7 +113,7 @@ def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) ->
     multiples = POSITIONS + above * np.sign(POSITIONS)
     vector, rng, count = np.append(1.0, multiples * least), fresh_rng(), 3000
 
-    sent = np.array([to_half(vector, rng).floats() for _ in range(count)])[:, 1:] / least
+    sent = np.array([to_half(vector, rng).values for _ in range(count)])[:, 1:] / least
 
     deviations = np.sqrt(np.abs(POSITIONS) * (1 - np.abs(POSITIONS)) / count)
     assert (np.abs(sent.mean(axis=0) - multiples) <= 4.5 * deviations).all()
@@ -116,9 +129,9 @@ def test_float16_numbers_stay_unchanged(exponent: int) -> None:
 
     sent = to_float16(vector, fresh_rng())
 
-    assert sent.exponent == exponent
-    assert sent.halves.tobytes() == halves.tobytes()
-    assert sent.floats().tobytes() == vector.tobytes()
+    assert exponent_of(sent) == exponent
+    assert sent.value_bytes[2:] == halves.tobytes()
+    assert dense(sent).tobytes() == vector.tobytes()
 
 
 def test_bfloat16_numbers_stay_unchanged() -> None:
@@ -128,8 +141,8 @@ def test_bfloat16_numbers_stay_unchanged() -> None:
 
     sent = to_bfloat16(vector, fresh_rng())
 
-    assert sent.bits.tobytes() == bits.tobytes()
-    assert sent.floats().tobytes() == vector.tobytes()
+    assert sent.value_bytes == bits.tobytes()
+    assert dense(sent).tobytes() == vector.tobytes()
 
 
 @pytest.mark.parametrize("to_half", [to_float16, to_bfloat16])
@@ -147,13 +160,13 @@ class TestBothTypes:
         vector = np.array([-0.0, -1e-300, -1e-50, -5e-324, 1.0])
 
         for seed in range(10):
-            sent = to_half(vector, fresh_rng(seed)).floats()
+            sent = to_half(vector, fresh_rng(seed)).values
             assert not np.signbit(sent[sent == 0]).any()
 
     @pytest.mark.parametrize("bad", [nan, inf, -inf])
     def test_non_finite_values_stay_non_finite(self, to_half: Any, bad: float) -> None:
         with np.errstate(invalid="ignore"):
-            sent = to_half(np.array([1.0, bad]), fresh_rng()).floats()
+            sent = to_half(np.array([1.0, bad]), fresh_rng()).values
 
         assert not np.isfinite(sent[1])
 
@@ -161,16 +174,16 @@ class TestBothTypes:
 def test_float16_overflows_only_above_its_largest_value() -> None:
     vector = np.array([GREATEST_FLOAT16, -GREATEST_FLOAT16, 2.0**1023])
 
-    assert to_float16(vector, fresh_rng()).floats().tolist() == vector.tolist()
+    assert to_float16(vector, fresh_rng()).values.tolist() == vector.tolist()
     with np.errstate(over="ignore"):
-        assert to_float16(np.array([-GREATEST]), fresh_rng()).floats().tolist() == [-inf]
+        assert to_float16(np.array([-GREATEST]), fresh_rng()).values.tolist() == [-inf]
 
 
 def test_bfloat16_overflows_from_two_to_the_128th_on() -> None:
     vector = np.array([GREATEST_BFLOAT16, 2.0**128, -1e300])
 
     with np.errstate(over="ignore"):
-        sent = to_bfloat16(vector, fresh_rng()).floats()
+        sent = to_bfloat16(vector, fresh_rng()).values
 
     assert sent.tolist() == [GREATEST_BFLOAT16, inf, -inf]
 
@@ -183,14 +196,6 @@ def test_error_can_nearly_attain_delta(to_half: Any, spacing: float, delta: floa
     """Half way between a power of two and the next number, the error is the same either way."""
     vector = np.full(8, 1 + spacing / 2)
 
-    error = ((to_half(vector, fresh_rng()).floats() - vector) ** 2).sum() / (vector**2).sum()
+    error = ((to_half(vector, fresh_rng()).values - vector) ** 2).sum() / (vector**2).sum()
 
     assert delta / (1 + spacing) ** 2 <= error <= delta
-
-
-def test_values_take_two_bytes() -> None:
-    half, brain = to_float16(np.ones(5), fresh_rng()), to_bfloat16(np.ones(5), fresh_rng())
-
-    assert half.exponent == -14
-    assert half.halves.tobytes() == np.full(5, 2**14, np.float16).tobytes()
-    assert brain.bits.tobytes() == np.full(5, 0x3F80, np.uint16).tobytes()

@@ -2,24 +2,23 @@ import numpy as np
 import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import Dense, Qsgd, QsgdValues
+from comlad.compression import Payload, Qsgd
 from comlad.errors import ConfigError
 
 
-def values(payload: Dense) -> QsgdValues:
-    assert isinstance(payload.values, QsgdValues)
-    return payload.values
+def norm_of(payload: Payload) -> float:
+    return float(np.frombuffer(payload.value_bytes, "<f8", 1)[0])
 
 
 @pytest.mark.parametrize("levels", [1, 2, 3, 4, 255, 65_535])
 def test_agrees_with_a_loop(levels: int) -> None:
     vector, rng = fresh_rng().standard_cauchy(200), fresh_rng(9)
 
-    block = values(Qsgd(levels).compress(vector, draws(9)))
+    payload = Qsgd(levels).compress(vector, draws(9))
 
     norm = sum(value**2 for value in vector) ** 0.5
-    assert block.norm == pytest.approx(norm)
-    for value, found in zip(vector, block.multiples, strict=True):
+    assert norm_of(payload) == pytest.approx(norm)
+    for value, found in zip(vector, np.rint(payload.values / norm * levels), strict=True):
         exact = levels * abs(value) / norm
         expected = int(exact) + (rng.random() < exact % 1)
         assert found == (expected if value > 0 else -expected)
@@ -33,27 +32,27 @@ def test_is_exact_for_a_single_coordinate(levels: int) -> None:
 
 
 def test_norm_is_right_where_squares_overflow() -> None:
-    block = values(Qsgd(4).compress(np.array([3e200, -4e200]), draws()))
+    payload = Qsgd(4).compress(np.array([3e200, -4e200]), draws())
 
-    assert block.norm == pytest.approx(5e200)
-    assert np.isfinite(block.floats()).all()
+    assert norm_of(payload) == pytest.approx(5e200)
+    assert np.isfinite(payload.values).all()
 
 
 def test_norm_is_right_where_squares_vanish() -> None:
-    block = values(Qsgd(4).compress(np.array([3e-200, -4e-200]), draws()))
+    payload = Qsgd(4).compress(np.array([3e-200, -4e-200]), draws())
 
-    assert block.norm == pytest.approx(5e-200)
+    assert norm_of(payload) == pytest.approx(5e-200)
 
 
 @pytest.mark.parametrize(
     ("vector", "norm"), [([1.7e308] * 2, np.inf), ([np.inf, 1.0], np.inf), ([np.nan, 1.0], np.nan)]
 )
 def test_norm_is_not_finite_if_the_vector_has_none(vector: list[float], norm: float) -> None:
-    block = values(Qsgd(4).compress(np.array(vector), draws()))
-
     with np.errstate(invalid="ignore"):
-        assert not np.isfinite(block.floats()).any()
-    assert block.norm == pytest.approx(norm, nan_ok=True)
+        payload = Qsgd(4).compress(np.array(vector), draws())
+
+    assert not np.isfinite(payload.values).any()
+    assert norm_of(payload) == pytest.approx(norm, nan_ok=True)
 
 
 @pytest.mark.parametrize("levels", [0, -1, 65_536])

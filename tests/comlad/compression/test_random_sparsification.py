@@ -3,10 +3,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import dense, draws, fresh_rng
+from samples import dense, draws, fresh_rng, kept_indices
 
-from comlad.compression import Draws, Masked, RandomSparsification, Sparse, mask_scope
-from comlad.errors import ConfigError, MessageError
+from comlad.compression import Draws, RandomSparsification, mask_scope
+from comlad.errors import ConfigError
 
 VECTOR = np.array([3.0, -1.0, 0.5, 10.0, 0.0, -7.0, 2.0, 2.0])
 DRAWS = 6000
@@ -33,6 +33,7 @@ def test_rejects_an_invalid_keep(keep: float) -> None:
 def test_indices_are_ascending() -> None:
     payload = RandomSparsification(400).compress(np.ones(1000), draws())
 
+    assert payload.indices is not None
     assert (payload.indices[1:] > payload.indices[:-1]).all()
     assert payload.indices[0] >= 0
     assert payload.indices[-1] < 1000
@@ -41,11 +42,11 @@ def test_indices_are_ascending() -> None:
 def test_scales_the_kept_values() -> None:
     payload = RandomSparsification(2, values="float64").compress(VECTOR, draws())
 
-    assert payload.floats().tolist() == [4 * VECTOR[index] for index in payload.indices]
+    assert payload.values.tolist() == [4 * VECTOR[index] for index in kept_indices(payload)]
 
 
 def test_is_exact_if_all_coordinates_are_kept() -> None:
-    sent = dense(RandomSparsification(8, values="float64").compress(VECTOR, draws()))
+    sent = dense(RandomSparsification(8, values="float64").compress(VECTOR, draws()), 8)
 
     assert sent.tobytes() == VECTOR.tobytes()
 
@@ -54,7 +55,7 @@ def test_draws_every_subset_equally_often() -> None:
     compressor, source, counts = RandomSparsification(2), draws(), dict.fromkeys(SETS, 0)
 
     for _ in range(DRAWS):
-        first, second = compressor.compress(np.ones(5), source).indices.tolist()
+        first, second = kept_indices(compressor.compress(np.ones(5), source))
         counts[first, second] += 1
 
     assert chi_squared(counts) < 21.7  # 99 % quantile for 9 degrees of freedom
@@ -72,7 +73,7 @@ class TestTheory:
     def test_mean_error_is_the_papers(self, keep: int) -> None:
         compressor, source = RandomSparsification(keep, values="float64"), draws()
 
-        sent = np.array([dense(compressor.compress(VECTOR, source)) for _ in range(DRAWS)])
+        sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(DRAWS)])
 
         errors = ((sent - VECTOR) ** 2).sum(axis=1)
         formula = (8 / keep - 1) * (VECTOR**2).sum()
@@ -83,7 +84,7 @@ class TestTheory:
     def test_error_is_exactly_that_for_equal_magnitudes(self, keep: int) -> None:
         signs = np.array([1.0, -1, 1, -1, 1, 1, -1, -1])
 
-        sent = dense(RandomSparsification(keep, values="float64").compress(signs, draws()))
+        sent = dense(RandomSparsification(keep, values="float64").compress(signs, draws()), 8)
 
         assert ((sent - signs) ** 2).sum() == pytest.approx((8 / keep - 1) * 8)
 
@@ -105,7 +106,7 @@ class TestUnscaled:
     def test_sends_values_unchanged(self, index: Any) -> None:
         compressor = RandomSparsification(3, index, "float64", scaled=False)
 
-        sent = dense(compressor.compress(VECTOR, draws(mask_key=KEY)))
+        sent = dense(compressor.compress(VECTOR, draws(mask_key=KEY)), 8)
 
         kept = np.flatnonzero(sent)
         assert sent[kept].tolist() == VECTOR[kept].tolist()
@@ -115,15 +116,15 @@ class TestUnscaled:
 
         payload = self.SPARSE.compress(VECTOR, draws())
 
-        assert payload.indices.tolist() == scaled.indices.tolist()
-        assert (8 / 3 * payload.floats()).tolist() == pytest.approx(scaled.floats().tolist())
+        assert kept_indices(payload) == kept_indices(scaled)
+        assert (8 / 3 * payload.values).tolist() == pytest.approx(scaled.values.tolist())
 
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])
     def test_error_is_that_of_the_dropped_coordinates(self, keep: int) -> None:
         compressor = RandomSparsification(keep, values="float64", scaled=False)
         signs = np.array([1.0, -1, 1, 1, -1, 1, -1, 1])
 
-        error = ((dense(compressor.compress(signs, draws())) - signs) ** 2).sum()
+        error = ((dense(compressor.compress(signs, draws()), 8) - signs) ** 2).sum()
 
         assert error == 8 - keep
         assert compressor.alpha(8) == keep / 8
@@ -134,14 +135,6 @@ class TestUnscaled:
         assert alpha == 3 / 8 * (1 - 2.0**-16)
         assert self.SPARSE.delta(8) is None
 
-    def test_accepts_the_same_payload_format(self) -> None:
-        payload = RandomSparsification(3, values="float64").compress(VECTOR, draws())
-
-        self.SPARSE.check_payload(payload, 8)
-
-        with pytest.raises(MessageError):
-            self.SPARSE.check_payload(RandomSparsification(3).compress(VECTOR, draws()), 8)
-
 
 class TestCommonMask:
     COMMON = RandomSparsification(3, index="common", values="float64")
@@ -151,14 +144,14 @@ class TestCommonMask:
 
         mask = self.COMMON.mask(8, KEY)
         for payload in payloads:
-            assert isinstance(payload, Masked)
-            assert payload.indices.tolist() == mask.tolist()
-            assert payload.floats().tolist() == (VECTOR[mask] * (8 / 3)).tolist()
+            assert kept_indices(payload) == mask.tolist()
+            assert payload.values.tolist() == (VECTOR[mask] * (8 / 3)).tolist()
 
     def test_mask_is_computed_once_per_process(self) -> None:
         masks = [self.COMMON.compress(VECTOR, draws(mask_key=KEY)).indices for _ in range(3)]
 
         assert masks[0] is masks[1] is masks[2]
+        assert masks[0] is not None
         assert not masks[0].flags.writeable
 
     def test_does_not_use_the_devices_random_numbers(self) -> None:
@@ -174,7 +167,6 @@ class TestCommonMask:
             ("common", "float64", "linearity"),
             ("common", "float32", "equality"),
             ("seeded", "float64", "nothing"),
-            ("gaps", "float64", "nothing"),
             ("auto", "float32", "nothing"),
         ],
     )
@@ -202,7 +194,7 @@ class TestCommonMask:
             compressor.check(12)
 
     @pytest.mark.parametrize(
-        ("index", "parts"), [("common", 0), ("common", -1), ("gaps", 2), ("seeded", 2)]
+        ("index", "parts"), [("common", 0), ("common", -1), ("auto", 2), ("seeded", 2)]
     )
     def test_rejects_parts_without_a_common_mask(self, index: Any, parts: int) -> None:
         with pytest.raises(ConfigError, match=rf"^parts = {parts}: must be 1, or more if index"):
@@ -211,17 +203,16 @@ class TestCommonMask:
     def test_is_one_linear_map(self) -> None:
         first, second = VECTOR, fresh_rng().normal(size=8)
 
-        maps = [dense(self.COMMON.compress(x, draws_of_key())) for x in (first, second)]
-        together = dense(self.COMMON.compress(2 * first - 4 * second, draws_of_key()))
+        maps = [dense(self.COMMON.compress(x, draws_of_key()), 8) for x in (first, second)]
+        together = dense(self.COMMON.compress(2 * first - 4 * second, draws_of_key()), 8)
 
         assert together == pytest.approx(2 * maps[0] - 4 * maps[1])
 
     def test_sends_no_indices(self) -> None:
         payload = RandomSparsification(3, values="float64").compress(VECTOR, draws())
 
-        assert type(payload) is Sparse
-        assert self.COMMON.max_payload_bytes(8) == 3 * 8
-        assert RandomSparsification(3, "gaps", "float64").max_payload_bytes(8) == 3 * 9
+        assert len(payload.index_bytes) == 1
+        assert self.COMMON.max_bytes(8) == 3 * 8
 
 
 class TestSeededMask:
@@ -233,10 +224,9 @@ class TestSeededMask:
         payloads = [self.SEEDED.compress(np.arange(1000.0), draws(0, key)) for key in keys]
 
         for payload, key in zip(payloads, keys, strict=True):
-            assert isinstance(payload, Masked)
-            assert payload.indices.tolist() == self.SEEDED.mask(1000, key).tolist()
-            assert payload.floats().tolist() == (payload.indices * (1000 / 3)).tolist()
-        assert len({payload.indices.tobytes() for payload in payloads}) == len(keys)
+            assert kept_indices(payload) == self.SEEDED.mask(1000, key).tolist()
+            assert payload.values.tolist() == [i * (1000 / 3) for i in kept_indices(payload)]
+        assert len({tuple(kept_indices(payload)) for payload in payloads}) == len(keys)
 
     def test_does_not_use_the_devices_random_numbers(self) -> None:
         rng = fresh_rng()
@@ -248,7 +238,7 @@ class TestSeededMask:
     def test_sends_no_indices(self) -> None:
         assert self.SEEDED.index_bits(8) == 0
         assert self.SEEDED.max_index_bytes(8) == 0
-        assert self.SEEDED.max_payload_bytes(8) == 3 * 8
+        assert self.SEEDED.max_bytes(8) == 3 * 8
         assert self.SEEDED.bits(8) == 3 * 64
 
 
@@ -256,9 +246,6 @@ class TestSeededMask:
     ("index", "scope"),
     [
         ("auto", "none"),
-        ("gaps", "none"),
-        ("bitmap", "none"),
-        ("rice", "none"),
         ("seeded", "device"),
         ("common", "round"),
     ],
@@ -269,8 +256,7 @@ def test_mask_scope_follows_from_index(index: Any, scope: str) -> None:
     payload = compressor.compress(VECTOR, draws_of_key())
 
     assert mask_scope(compressor) == scope
-    assert isinstance(payload, Masked) == (scope != "none")
-    assert scope != "none" or payload.index == index
+    assert bool(payload.index_bytes) == (scope == "none")
 
 
 def draws_of_key() -> Draws:

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import ScaledSign, SignValues
+from comlad.compression import ScaledSign
 
 
 def test_sends_signs_times_the_mean_magnitude() -> None:
@@ -47,11 +47,7 @@ def test_scale_is_right_where_the_sum_overflows() -> None:
 
 @pytest.mark.parametrize("vector", [[0.0, -0.0, 0.0], [-5e-324, 0.0, 0.0]])
 def test_signs_are_positive_if_the_scale_is_zero(vector: list[float]) -> None:
-    block = ScaledSign().compress(np.array(vector), draws()).values
-
-    assert isinstance(block, SignValues)
-    assert block.scale == 0
-    assert not block.negative.any()
+    assert ScaledSign().compress(np.array(vector), draws()).value_bytes == bytes(9)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])

@@ -4,15 +4,10 @@ import numpy as np
 import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import Dense, StochasticQuantization, TwoLevelValues
-from comlad.errors import ConfigError, MessageError
+from comlad.compression import StochasticQuantization
+from comlad.errors import ConfigError
 
 FIXED = StochasticQuantization((-1.0, 2.0))
-
-
-def levels(payload: Dense) -> tuple[float, float]:
-    assert isinstance(payload.values, TwoLevelValues)
-    return payload.values.low, payload.values.high
 
 
 def test_levels_are_the_smallest_and_the_largest_coordinate() -> None:
@@ -20,8 +15,7 @@ def test_levels_are_the_smallest_and_the_largest_coordinate() -> None:
 
     payload = StochasticQuantization().compress(vector, draws())
 
-    assert levels(payload) == (-3.0, 2.5)
-    assert set(dense(payload).tolist()) <= {-3.0, 2.5}
+    assert set(dense(payload).tolist()) == {-3.0, 2.5}
 
 
 def test_is_exact_for_the_two_levels() -> None:
@@ -105,17 +99,6 @@ class TestFixedRange:
         (message,) = caplog.messages
         assert "[-1.0, 2.0]" in message
         assert "Definition 2" in message
-
-    def test_rejects_payloads_with_other_levels(self) -> None:
-        other = Dense(TwoLevelValues(-1.0, 2000.0, np.zeros(6, bool)))
-
-        StochasticQuantization().check_payload(other, 6)
-        with pytest.raises(MessageError) as caught:
-            FIXED.check_payload(other, 6)
-
-        assert str(caught.value) == (
-            "dense two-level, 6 values: must be from -1.0 to 2.0, not from -1.0 to 2000.0"
-        )
 
     @pytest.mark.parametrize(
         "range", [(), (1.0,), (1.0, 1.0), (2.0, 1.0), (0.0, np.inf), (np.nan, 1.0), (0.0, 1.0, 2.0)]

@@ -1,8 +1,7 @@
 import numpy as np
-import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import TernaryValues, TernGrad
+from comlad.compression import TernGrad
 
 
 def test_agrees_with_a_loop() -> None:
@@ -22,14 +21,3 @@ def test_is_exact_for_the_largest_magnitude() -> None:
     for seed in range(50):
         sent = dense(TernGrad().compress(vector, draws(seed)))
         assert sent[1:].tolist() == [-8.0, 8.0, 0.0]
-
-
-@pytest.mark.parametrize(
-    ("vector", "scale"), [([0.0, -0.0], 0.0), ([1.0, np.nan], np.nan), ([-np.inf, 1.0], np.inf)]
-)
-def test_trits_are_zero_without_a_finite_scale(vector: list[float], scale: float) -> None:
-    block = TernGrad().compress(np.array(vector), draws()).values
-
-    assert isinstance(block, TernaryValues)
-    assert block.scale == pytest.approx(scale, nan_ok=True)
-    assert not block.trits.any()

@@ -1,13 +1,10 @@
-from typing import Any
-
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from samples import dense, draws, fresh_rng, repeatable
+from samples import dense, draws, fresh_rng, kept_indices, repeatable
 
-from comlad.compression import RandomSparsification, TopK
-from comlad.compression._sparsity import max_index_bytes
+from comlad.compression import TopK
 from comlad.compression._top_k import smallest_indices
 from comlad.errors import ConfigError
 
@@ -17,8 +14,8 @@ def test_keeps_the_largest_magnitudes() -> None:
 
     payload = TopK(2, values="float64").compress(vector, draws())
 
-    assert payload.indices.tolist() == [1, 3]
-    assert payload.floats().tolist() == [-5.0, 4.0]
+    assert kept_indices(payload) == [1, 3]
+    assert payload.values.tolist() == [-5.0, 4.0]
 
 
 @pytest.mark.parametrize(
@@ -27,13 +24,13 @@ def test_keeps_the_largest_magnitudes() -> None:
 def test_keeps_the_first_of_equal_magnitudes(keep: int, kept: list[int]) -> None:
     vector = np.array([1.0, -2.0, 2.0, 0.0, -2.0])
 
-    assert TopK(keep).compress(vector, draws()).indices.tolist() == kept
+    assert kept_indices(TopK(keep).compress(vector, draws())) == kept
 
 
 def test_keeps_zeros_of_a_zero_vector() -> None:
     payload = TopK(2).compress(np.array([-0.0, 0.0, 0.0]), draws())
 
-    assert payload.indices.tolist() == [0, 1]
+    assert kept_indices(payload) == [0, 1]
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
@@ -42,8 +39,8 @@ def test_keeps_coordinates_that_are_not_finite(bad: float) -> None:
 
     payload = TopK(1).compress(vector, draws())
 
-    assert payload.indices.tolist() == [2]
-    assert not np.isfinite(payload.floats()).any()
+    assert kept_indices(payload) == [2]
+    assert not np.isfinite(payload.values).any()
 
 
 def test_agrees_with_a_sort() -> None:
@@ -52,7 +49,7 @@ def test_agrees_with_a_sort() -> None:
     payload = TopK(0.3).compress(vector, draws())
 
     order = sorted(range(500), key=lambda index: -abs(vector[index]))
-    assert payload.indices.tolist() == sorted(order[:150])
+    assert kept_indices(payload) == sorted(order[:150])
 
 
 @pytest.mark.parametrize("keep", [1, 3, 8])
@@ -63,22 +60,11 @@ def test_error_is_at_most_one_minus_alpha(keep: int) -> None:
 
     for _ in range(200):
         vector = rng.standard_cauchy(8)
-        error = ((dense(compressor.compress(vector, draws())) - vector) ** 2).sum()
+        error = ((dense(compressor.compress(vector, draws()), 8) - vector) ** 2).sum()
         assert error <= (1 - alpha) * (vector**2).sum() * (1 + 1e-12)
     signs = np.array([1.0, -1, 1, -1, 1, 1, -1, -1])
-    error = ((dense(compressor.compress(signs, draws())) - signs) ** 2).sum()
+    error = ((dense(compressor.compress(signs, draws()), 8) - signs) ** 2).sum()
     assert error == (1 - alpha) * 8
-
-
-@pytest.mark.parametrize("index", ["auto", "gaps", "bitmap", "rice"])
-def test_encodes_indices_as_configured(index: Any) -> None:
-    compressor = TopK(3, index)
-
-    payload = compressor.compress(np.arange(1000.0), draws())
-
-    assert payload.index == index
-    assert compressor.max_payload_bytes(1000) == max_index_bytes(index, 1000, 3) + 3 * 4
-    assert compressor.index_bits(1000) == RandomSparsification(3).index_bits(1000)
 
 
 def test_is_biased() -> None:

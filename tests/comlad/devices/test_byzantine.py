@@ -7,11 +7,11 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from samples import dense, first_plan, permutation_of, small
+from samples import dense, dense_payload, first_plan, permutation_of, small, sparse_payload
 
 from comlad.attacks import Attack, View
 from comlad.coding import Cyclic
-from comlad.compression import Dense, Identity, Payload, Sparse
+from comlad.compression import Identity, Payload
 from comlad.devices import (
     DeviceGroup,
     DeviceStates,
@@ -143,7 +143,7 @@ class TestMessages:
         assert dense(payload).tolist() == [1.0] * 6
 
     def test_may_be_payloads(self) -> None:
-        payload = Sparse(6, np.array([5]), np.ones(1, np.float32))
+        payload = sparse_payload(6, np.array([5]), np.ones(1, np.float32))
 
         assert self.sent(payload)[3] is payload
 
@@ -187,7 +187,7 @@ class TestStatesOfAttacks:
     def test_do_not_exist_for_honest_devices(self) -> None:
         _, states = device_messages(group_with(StatefulRecorder(np.ones(6))), assignment(), {})
 
-        assert [len(states[device].attack) for device in range(5)] == [0, 0, 0, 1, 0]
+        assert {device: len(state.attack) for device, state in states.items()} == {3: 1}
 
     def test_are_apart_from_those_of_estimators(self) -> None:
         attack = StatefulRecorder(np.ones(6))
@@ -204,14 +204,15 @@ class TestEstimatorsOfByzantineDevices:
     """They continue from the message that was sent, as the server does."""
 
     @pytest.mark.parametrize(
-        ("message", "sent"), [(Sparse(6, np.array([5]), np.ones(1, np.float32)), 1.0), (None, 0.0)]
+        ("message", "sent"),
+        [(sparse_payload(6, np.array([5]), np.ones(1, np.float32)), 1.0), (None, 0.0)],
     )
     def test_commit_what_was_sent(self, message: Any, sent: float) -> None:
         group = replace(group_with(Recorder(message)), estimator=CountingEstimator())
 
         _, states = device_messages(group, assignment(), {})
 
-        counts = [float(states[i].estimator.get("sent", np.zeros(1))[0]) for i in range(5)]
+        counts = [float(states[i].estimator["sent"][0]) if i in states else 0 for i in range(5)]
         assert counts == [1.0, 1.0, 1.0, sent, 1.0]
 
     def test_make_the_server_reconstruct_the_attacks_vector(self) -> None:
@@ -233,7 +234,7 @@ class TestEstimatorsOfByzantineDevices:
         assert decoded.tolist() == [0.0] * 6  # the server has the vector already
 
     def test_agree_with_the_server_after_a_payload_of_the_attack(self) -> None:
-        group = replace(group_with(Recorder(Dense(np.full(6, 4.0)))), estimator=Ef21())
+        group = replace(group_with(Recorder(dense_payload(np.full(6, 4.0)))), estimator=Ef21())
 
         first = replace(assignment(), last_accepted=(LastAccepted(),) * 5)
         _, states = device_messages(group, first, {})

@@ -9,9 +9,9 @@ from numpy.typing import NDArray
 from samples import dense, first_plan, fresh_rng, name_of, payloads_for, permutation_of, small
 
 from comlad.attacks import SignFlip, View
-from comlad.compression import Dense, Draws, Identity, Payload
+from comlad.compression import Draws, Identity, Payload
 from comlad.devices import DeviceGroup, DeviceStates, device_messages, local_group
-from comlad.errors import ConfigError
+from comlad.errors import AttackError, ConfigError
 from comlad.experiment import Prepared, byzantine_devices
 from comlad.rounds import ServerState, plan_round
 
@@ -20,7 +20,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "many": {"devices": {"count": 40, "byzantine": 13}, "coding": {"kind": "cyclic", "load": 7}},
     "all of it by everyone": {"coding": {"kind": "cyclic", "load": 5}},
     "redrawn": {"devices": {"count": 9, "byzantine": 4, "redraw": True}},
-    "long vectors": {"problem": {"kind": "linear-regression", "dimension": 9001}},
+    "long vectors": {"problem": {"kind": "linear-regression", "dimension": 20_001}},
     "long vectors, uncompressed": {
         "problem": {"kind": "linear-regression", "dimension": 2**14},
         "compressor": {"kind": "identity"},
@@ -66,7 +66,7 @@ def test_have_the_same_bits_alone_and_together(changes: dict[str, Any]) -> None:
 
 
 def test_need_only_the_sent_coordinates_of_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
-    prepared = small(compressor={"kind": "random-sparsification", "keep": 2})
+    prepared = small("problem.dimension=20000")
     plan = first_plan(prepared)
     expected = payloads_for(prepared, plan)[3]
 
@@ -177,7 +177,7 @@ class LateSignFlip(SignFlip):
 
 @dataclass(frozen=True)
 class Zeros(Identity):
-    def compress(self, vector: NDArray[Any], draws: Draws) -> Dense:
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         return super().compress(np.zeros_like(vector), draws)
 
 
@@ -202,7 +202,9 @@ def test_may_be_made_of_gradients_that_cannot_be_changed(devices: tuple[int, ...
     )
     gradients = prepared.objective.gradients(first_plan(prepared).model, np.array(devices))
     gradients.flags.writeable = False  # like those of JAX
-    objective = Mock(prepared.objective, gradients=lambda *_: gradients, dtype=gradients.dtype)
+    objective = Mock(
+        prepared.objective, gradients=lambda *_: gradients, dtype=gradients.dtype, dimension=6
+    )
     group = replace(only(prepared, *devices), objective=objective, attack=SignFlip(), secrets=None)
 
     sent, _ = device_messages(group, first_plan(prepared).assignment_for(devices), {})
@@ -210,6 +212,17 @@ def test_may_be_made_of_gradients_that_cannot_be_changed(devices: tuple[int, ...
     for payload, gradient in zip(sent, gradients, strict=True):
         assert payload is not None
         assert dense(payload).tolist() == (-2 * gradient).tolist()
+
+
+def test_of_an_attack_must_have_the_numbers_of_their_bytes() -> None:
+    def attack(view: View) -> Payload:
+        honest = view.compress(view.honest)
+        return replace(honest, values=-honest.values)
+
+    group = replace(only(small(), 0), attack=attack, secrets=None)
+
+    with pytest.raises(AttackError, match="a payload with other numbers than its bytes"):
+        device_messages(group, first_plan(small()).assignment_for([0]), {})
 
 
 def only(prepared: Prepared, *devices: int) -> DeviceGroup:
@@ -221,4 +234,4 @@ def only(prepared: Prepared, *devices: int) -> DeviceGroup:
 def same(one: Payload | None, other: Payload | None) -> bool:
     if one is None or other is None:
         return one is other
-    return dense(one).tobytes() == dense(other).tobytes()
+    return (one.value_bytes, one.index_bytes) == (other.value_bytes, other.index_bytes)

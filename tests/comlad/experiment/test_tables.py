@@ -148,7 +148,7 @@ experiments = st.builds(
     | st.builds(
         RandomSparsification,
         keep=st.integers(1) | st.floats(0, 1, exclude_min=True),
-        index=st.sampled_from(["auto", "gaps", "common"]),
+        index=st.sampled_from(["auto", "seeded", "common"]),
         values=st.sampled_from(["float32", "float64"]),
         scaled=st.booleans(),
     )

@@ -3,12 +3,20 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from samples import dense, first_plan, fresh_rng, payloads_for, small
+from samples import (
+    close_with,
+    dense,
+    dense_payload,
+    first_plan,
+    fresh_rng,
+    payloads_for,
+    uncompressed,
+)
 
 from comlad.aggregation import Aggregation, Context, Mean
-from comlad.compression import Dense, Payload
+from comlad.compression import Payload
 from comlad.experiment import Prepared, byzantine_devices
-from comlad.rounds import Outcome, ServerState, close_round, initial_state, update_norm
+from comlad.rounds import Outcome, ServerState, initial_state, update_norm
 
 LONG = {"kind": "linear-regression", "dimension": 80}
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
@@ -21,13 +29,13 @@ def all_payloads(prepared: Prepared) -> dict[int, Payload]:
 
 def close(prepared: Prepared, payloads: dict[int, Payload], rejected: int = 0) -> ServerState:
     plan, before = first_plan(prepared), initial_state(prepared)
-    state, _ = close_round(prepared, plan, before, payloads, rejected)
+    state, _ = close_with(prepared, plan, before, payloads, rejected)
     return state
 
 
 def skipped(prepared: Prepared, payloads: dict[int, Payload]) -> str | None:
     before = ServerState(4, fresh_rng().normal(0, 1, 6))
-    state, outcome = close_round(prepared, first_plan(prepared), before, payloads)
+    state, outcome = close_with(prepared, first_plan(prepared), before, payloads)
     assert state.round == 5
     if outcome.skipped is not None:
         assert state.model.tobytes() == before.model.tobytes()
@@ -35,11 +43,13 @@ def skipped(prepared: Prepared, payloads: dict[int, Payload]) -> str | None:
 
 
 def test_steps_along_the_aggregate() -> None:
-    prepared = small(aggregator={"kind": "mean"}, step={"learning_rate": 0.5})
-    payloads: dict[int, Payload] = {device: Dense(np.full(6, device + 1.0)) for device in range(5)}
+    prepared = uncompressed(aggregator={"kind": "mean"}, step={"learning_rate": 0.5})
+    payloads: dict[int, Payload] = {
+        device: dense_payload(np.full(6, device + 1.0)) for device in range(5)
+    }
     before = ServerState(0, np.full(6, 10.0))
 
-    state, outcome = close_round(prepared, first_plan(prepared), before, payloads)
+    state, outcome = close_with(prepared, first_plan(prepared), before, payloads)
 
     assert state.round == 1
     assert state.model.tolist() == [8.5] * 6
@@ -48,7 +58,7 @@ def test_steps_along_the_aggregate() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_does_not_depend_on_the_order_of_replies(seed: int) -> None:
-    prepared = small("devices.count=30", "devices.byzantine=9", aggregator=ROBUST)
+    prepared = uncompressed("devices.count=30", "devices.byzantine=9", aggregator=ROBUST)
     payloads = all_payloads(prepared)
     order = fresh_rng(seed).permutation(30).tolist()
 
@@ -58,15 +68,15 @@ def test_does_not_depend_on_the_order_of_replies(seed: int) -> None:
 
 
 def test_does_not_modify_its_arguments() -> None:
-    prepared = small(aggregator=ROBUST)
+    prepared = uncompressed(aggregator=ROBUST)
     state, payloads = initial_state(prepared), all_payloads(prepared)
-    before = {device: payload.floats().tobytes() for device, payload in payloads.items()}
+    before = {device: payload.values.tobytes() for device, payload in payloads.items()}
     state.model.flags.writeable = False
 
-    close_round(prepared, first_plan(prepared), state, payloads)
+    close_with(prepared, first_plan(prepared), state, payloads)
 
     assert state.round == 0
-    assert {device: payload.floats().tobytes() for device, payload in payloads.items()} == before
+    assert {device: payload.values.tobytes() for device, payload in payloads.items()} == before
 
 
 @dataclass(frozen=True)
@@ -92,7 +102,7 @@ def with_rule(prepared: Prepared, rule: RecordingMean) -> Prepared:
 class TestDevicesWithoutAnAcceptedReply:
     @pytest.mark.parametrize(("rejected", "f"), [(0, 3), (1, 2), (3, 0), (5, 0)])
     def test_lower_f_if_they_were_rejected(self, rejected: int, f: int) -> None:
-        prepared = small("devices.count=9", "devices.byzantine=3")
+        prepared = uncompressed("devices.count=9", "devices.byzantine=3")
         payloads, rule = all_payloads(prepared), RecordingMean()
         accepted = dict(list(payloads.items())[rejected:])
 
@@ -101,21 +111,23 @@ class TestDevicesWithoutAnAcceptedReply:
         assert rule.calls[-1] == (9 - rejected, f)
 
     def test_are_left_out_of_the_aggregate(self) -> None:
-        prepared = small(
+        prepared = uncompressed(
             "devices.tolerate=0", aggregator={"kind": "mean"}, step={"learning_rate": 1}
         )
-        payloads: dict[int, Payload] = {2: Dense(np.full(6, 1.0)), 4: Dense(np.full(6, 5.0))}
+        payloads: dict[int, Payload] = {
+            2: dense_payload(np.full(6, 1.0)),
+            4: dense_payload(np.full(6, 5.0)),
+        }
 
         assert close(prepared, payloads).model.tolist() == [-3.0] * 6
 
 
-@pytest.mark.parametrize("value", [np.inf, -np.inf, np.nan])
-def test_treats_a_vector_that_is_not_finite_as_rejected(value: float) -> None:
-    prepared = small("devices.count=9", "devices.byzantine=3", aggregator=ROBUST)
-    payloads = all_payloads(prepared)
-    with_invalid = payloads | {2: Dense(np.array([0, 0, value, 0, 0, 0]))}
+def test_treats_a_vector_that_overflows_by_its_weight_as_rejected() -> None:
+    prepared = uncompressed("devices.count=9", "devices.byzantine=3", aggregator=ROBUST)
+    payloads = all_payloads(prepared) | {2: dense_payload(np.full(6, 1e308))}
+    plan, samples = first_plan(prepared), dict.fromkeys(range(9), 1) | {2: 4}
 
-    state = close(prepared, with_invalid)
+    state, _ = close_with(prepared, plan, initial_state(prepared), payloads, samples=samples)
 
     del payloads[2]
     assert state.model.tobytes() == close(prepared, payloads, 1).model.tobytes()
@@ -123,10 +135,10 @@ def test_treats_a_vector_that_is_not_finite_as_rejected(value: float) -> None:
 
 class TestSkips:
     def test_a_round_without_replies(self) -> None:
-        assert skipped(small(), {}) == "no device replied"
+        assert skipped(uncompressed(), {}) == "no device replied"
 
     def test_a_round_with_fewer_replies_than_the_quorum(self) -> None:
-        prepared = small(*QUORUM, "devices.too_few='skip'", aggregator={"kind": "mean"})
+        prepared = uncompressed(*QUORUM, "devices.too_few='skip'", aggregator={"kind": "mean"})
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1, 4)}
 
         assert skipped(prepared, payloads) == "3 of 5 devices replied: must be 4, the quorum"
@@ -135,41 +147,45 @@ class TestSkips:
 
     @pytest.mark.parametrize("too_few", ["repeat", "stop"])
     def test_no_closed_round_for_a_quorum_that_was_raised_later(self, too_few: str) -> None:
-        prepared = small(*QUORUM, f"devices.too_few='{too_few}'", aggregator={"kind": "mean"})
+        prepared = uncompressed(
+            *QUORUM, f"devices.too_few='{too_few}'", aggregator={"kind": "mean"}
+        )
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1, 4)}
 
         assert skipped(prepared, payloads) is None
         assert skipped(prepared, {}) == "no device replied"
 
     def test_a_round_with_too_few_replies_for_the_rule(self) -> None:
-        prepared = small()
+        prepared = uncompressed()
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1)}
 
         message = "trim = 1: drops 1 at each end and leaves none of 2 vectors; must be less"
         assert skipped(prepared, payloads) == message
 
     def test_a_round_whose_new_model_would_not_be_finite(self) -> None:
-        prepared = small(aggregator={"kind": "mean"}, step={"learning_rate": 100})
-        payloads: dict[int, Payload] = {device: Dense(np.zeros(6)) for device in range(5)}
-        payloads[3] = Dense(np.array([0, 0, 1e308, 0, 0, 0]))
+        prepared = uncompressed(aggregator={"kind": "mean"}, step={"learning_rate": 100})
+        payloads: dict[int, Payload] = {device: dense_payload(np.zeros(6)) for device in range(5)}
+        payloads[3] = dense_payload(np.array([0, 0, 1e308, 0, 0, 0]))
 
         assert (
             skipped(prepared, payloads) == "the new model or the step's state would not be finite"
         )
 
     def test_a_round_whose_new_step_state_would_not_be_finite(self) -> None:
-        prepared = small(aggregator={"kind": "mean"}, step={"kind": "adam", "learning_rate": 1})
+        prepared = uncompressed(
+            aggregator={"kind": "mean"}, step={"kind": "adam", "learning_rate": 1}
+        )
         before = replace(close(prepared, all_payloads(prepared)), round=0)
-        huge: dict[int, Payload] = {device: Dense(np.full(6, 1e200)) for device in range(5)}
+        huge: dict[int, Payload] = {device: dense_payload(np.full(6, 1e200)) for device in range(5)}
 
-        after, outcome = close_round(prepared, first_plan(prepared), before, huge)
+        after, outcome = close_with(prepared, first_plan(prepared), before, huge)
 
         assert outcome.skipped == "the new model or the step's state would not be finite"
         assert before.step_state
         assert (after.model, after.step_state) == (before.model, before.step_state)
 
     def test_nothing_else(self) -> None:
-        prepared = small()
+        prepared = uncompressed()
 
         assert skipped(prepared, all_payloads(prepared)) is None
 
@@ -177,7 +193,7 @@ class TestSkips:
 class TestDecodableCodes:
     def prepared(self, **coding: object) -> Prepared:
         """Nine devices, two of them Byzantine, which the code can correct."""
-        return small(
+        return uncompressed(
             "devices.count=9",
             "devices.byzantine=2",
             coding={"kind": "draco-cyclic", "load": 5} | coding,
@@ -188,7 +204,7 @@ class TestDecodableCodes:
     def close(
         self, prepared: Prepared, payloads: dict[int, Payload]
     ) -> tuple[ServerState, Outcome]:
-        return close_round(prepared, first_plan(prepared), initial_state(prepared), payloads)
+        return close_with(prepared, first_plan(prepared), initial_state(prepared), payloads)
 
     def mean(self, prepared: Prepared) -> NDArray[np.float64]:
         """Of all gradients at x_0 = 0."""
@@ -235,7 +251,7 @@ class TestDecodableCodes:
     def failing(self, prepared: Prepared) -> dict[int, Payload]:
         """Payloads that match no set of Byzantine devices."""
         width = prepared.width
-        return {device: Dense(fresh_rng(device).normal(0, 1, width)) for device in range(9)}
+        return {device: dense_payload(fresh_rng(device).normal(0, 1, width)) for device in range(9)}
 
     def test_skip_a_round_that_cannot_be_decoded(self) -> None:
         prepared = self.prepared()
@@ -271,10 +287,12 @@ def test_the_update_norm_is_infinite_if_its_square_overflows(before: float, afte
 
 
 def test_ignores_a_huge_byzantine_vector() -> None:
-    prepared = small("devices.byzantine=1", aggregator=ROBUST, compressor={"kind": "identity"})
+    prepared = uncompressed(
+        "devices.byzantine=1", aggregator=ROBUST, compressor={"kind": "identity"}
+    )
     payloads = all_payloads(prepared)
     honest = np.array([payloads[d].values for d in range(5) if d != 2])
-    payloads[2] = Dense(np.full(6, 1e200))
+    payloads[2] = dense_payload(np.full(6, 1e200))
 
     state = close(prepared, payloads)
 

@@ -7,14 +7,13 @@ from typing import ClassVar
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from samples import context, first_plan, fresh_rng, small
-from samples import dense as as_dense
+from samples import close_with, context, first_plan, fresh_rng, kept_indices, small, sparse_payload
 
 from comlad.aggregation import Aggregation, Context, SparseAggregator
-from comlad.compression import Dense, Payload, Sparse
+from comlad.compression import Payload
 from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad.experiment import Prepared
-from comlad.rounds import _close, close_round, initial_state
+from comlad.rounds import _sparse_rule, initial_state
 from comlad.session import simulate
 
 Vector = NDArray[np.float64]
@@ -34,7 +33,7 @@ def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> Prepared:
 def sparse_payloads(count: int = 20) -> dict[int, Payload]:
     """Many have coordinates in common."""
     return {
-        device: Sparse(
+        device: sparse_payload(
             Q,
             np.sort(fresh_rng(device).choice(10 * KEPT, KEPT, replace=False)) * 10,
             fresh_rng(device).normal(0, 1, KEPT).astype(np.float32),
@@ -45,18 +44,16 @@ def sparse_payloads(count: int = 20) -> dict[int, Payload]:
 
 @pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
 def test_aggregates_in_blocks_to_the_same_bits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_close, "_BLOCK", 1000)
+    monkeypatch.setattr(_sparse_rule, "_BLOCK", 1000)
     prepared, payloads = sparse_run(kind), sparse_payloads()
     plan, before = first_plan(prepared), initial_state(prepared)
 
-    state, _ = close_round(prepared, plan, before, payloads)
+    state, _ = close_with(prepared, plan, before, payloads)
 
     rule = prepared.experiment.aggregator.rule
     assert isinstance(rule, SparseAggregator)
-    indices = np.concatenate(
-        [payload.indices for payload in payloads.values() if isinstance(payload, Sparse)]
-    )
-    values = np.concatenate([payload.floats() for payload in payloads.values()])
+    indices = np.concatenate([kept_indices(payload) for payload in payloads.values()])
+    values = np.concatenate([payload.values for payload in payloads.values()], dtype=float)
     aggregate = rule.aggregate_sparse(indices, values, len(payloads), Q, context(1))
     expected, _ = prepared.experiment.step(before.model, aggregate, 0, {})
     assert state.model.tobytes() == expected.tobytes()
@@ -80,9 +77,9 @@ def test_asks_an_estimator_that_extends_plain() -> None:
     doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))
     plan, before = first_plan(prepared), initial_state(prepared)
 
-    state, _ = close_round(doubled, plan, before, payloads)
+    state, _ = close_with(doubled, plan, before, payloads)
 
-    expected, _ = close_round(prepared, plan, before, payloads)
+    expected, _ = close_with(prepared, plan, before, payloads)
     assert state.model == pytest.approx(2 * expected.model)
 
 
@@ -118,18 +115,12 @@ def test_passes_the_same_block_of_the_previous_aggregate() -> None:
     rule = Aggregation(MeanAroundPrevious())
     prepared = replace(prepared, experiment=replace(prepared.experiment, aggregator=rule))
     before = replace(initial_state(prepared), aggregate=np.arange(float(Q)))
-    compact: dict[int, Payload] = {
-        device: payload.compact()
-        for device, payload in payloads.items()
-        if isinstance(payload, Sparse)
-    }
-    dense: dict[int, Payload] = {
-        device: Dense(as_dense(payload)) for device, payload in payloads.items()
-    }
+    as_matrix = replace(prepared)
+    vars(as_matrix)["sparse_rule"] = None
 
-    state, _ = close_round(prepared, first_plan(prepared), before, compact)
+    state, _ = close_with(prepared, first_plan(prepared), before, payloads)
 
-    expected, _ = close_round(prepared, first_plan(prepared), before, dense)
+    expected, _ = close_with(as_matrix, first_plan(prepared), before, payloads)
     assert state.model.tobytes() == expected.model.tobytes()
 
 
@@ -152,7 +143,7 @@ def test_takes_less_than_three_models_for_sparse_vectors() -> None:
     plan, before = first_plan(prepared), initial_state(prepared)
     tracemalloc.start()
     try:
-        close_round(prepared, plan, before, payloads)
+        close_with(prepared, plan, before, payloads)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

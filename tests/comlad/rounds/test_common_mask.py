@@ -4,10 +4,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import config_error, dense, draws, first_plan, payloads_for, small, tables
+from samples import close_with, config_error, dense, draws, first_plan, payloads_for, small, tables
 
-from comlad.compression import Masked
-from comlad.rounds import close_round, initial_state
+from comlad.rounds import initial_state
 
 COMMON: dict[str, Any] = {
     "kind": "random-sparsification",
@@ -22,7 +21,7 @@ def test_is_the_same_for_all_devices_of_a_round() -> None:
 
     sent = payloads_for(prepared, first_plan(prepared))
 
-    assert all(isinstance(payload, Masked) for payload in sent)
+    assert not any(payload.index_bytes for payload in sent)
     kept = {tuple(np.flatnonzero(dense(payload)).tolist()) for payload in sent}
     assert len(kept) == 1
 
@@ -50,7 +49,7 @@ def test_lets_draco_decode_the_mean_under_it(
     state, plan = initial_state(prepared), first_plan(prepared)
     payloads = dict(enumerate(payloads_for(prepared, plan)))
 
-    after, outcome = close_round(prepared, plan, state, payloads)
+    after, outcome = close_with(prepared, plan, state, payloads)
 
     mean = prepared.objective.gradients(state.model, np.arange(9)).mean(axis=0)
     own = small(compressor=COMMON).experiment.compressor

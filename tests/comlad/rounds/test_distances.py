@@ -4,60 +4,73 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import dense, first_plan, fresh_rng, payloads_for, small
+from samples import (
+    close_with,
+    dense,
+    dense_payload,
+    first_plan,
+    fresh_rng,
+    payloads_for,
+    sparse_payload,
+    uncompressed,
+)
 
-from comlad.compression import Dense, Payload, Sparse
+from comlad.aggregation import squared_distances_to
+from comlad.compression import Payload
 from comlad.experiment import Prepared
-from comlad.rounds import Outcome, ServerState, close_round, initial_state
-from comlad.rounds._distances import distances_to, sparse_distances_to
+from comlad.rounds import Outcome, ServerState, initial_state
+from comlad.rounds._sparse_rule import SparseVector, sparse_squared_distances
 
 
 def close(prepared: Prepared, payloads: dict[int, Payload], **options: Any) -> Outcome:
     state = initial_state(prepared)
-    return close_round(prepared, first_plan(prepared), state, payloads, measured=True, **options)[1]
+    return close_with(prepared, first_plan(prepared), state, payloads, measured=True, **options)[1]
 
 
 def with_vectors(*vectors: list[float]) -> dict[int, Payload]:
-    return {device: Dense(np.array(vector)) for device, vector in enumerate(vectors)}
+    return {device: dense_payload(np.array(vector)) for device, vector in enumerate(vectors)}
 
 
 def test_are_those_from_the_aggregate() -> None:
-    prepared = small("devices.count=3", "devices.byzantine=1", aggregator={"kind": "median"})
+    prepared = uncompressed("devices.count=3", "devices.byzantine=1", aggregator={"kind": "median"})
     vectors = [0.0] * 6, [3.0, 4, 0, 0, 0, 0], [0.0] * 6
 
     assert close(prepared, with_vectors(*vectors)).distances == {0: 0, 1: 5, 2: 0}
 
 
 def test_are_measured_only_if_asked_for() -> None:
-    prepared = small(aggregator={"kind": "mean"})
+    prepared = uncompressed(aggregator={"kind": "mean"})
     payloads = dict(enumerate(payloads_for(prepared, first_plan(prepared))))
     state, plan = initial_state(prepared), first_plan(prepared)
 
-    assert close_round(prepared, plan, state, payloads)[1].distances == {}
+    assert close_with(prepared, plan, state, payloads)[1].distances == {}
     assert close(prepared, payloads).distances.keys() == set(range(5))
 
 
 def test_belong_to_the_devices_with_an_accepted_reply() -> None:
-    prepared = small(aggregator={"kind": "mean"})
-    payloads: dict[int, Payload] = {4: Dense(np.full(6, 2.0)), 1: Dense(np.zeros(6))}
+    prepared = uncompressed(aggregator={"kind": "mean"})
+    payloads: dict[int, Payload] = {
+        4: dense_payload(np.full(6, 2.0)),
+        1: dense_payload(np.zeros(6)),
+    }
 
     assert close(prepared, payloads).distances == pytest.approx({1: 6**0.5, 4: 6**0.5})
 
 
 def test_are_of_the_estimates_if_devices_send_changes() -> None:
-    prepared = small(
+    prepared = uncompressed(
         estimator={"kind": "ef21"}, compressor={"kind": "identity"}, aggregator={"kind": "mean"}
     )
     state = ServerState(1, np.zeros(6), {3: {"estimate": np.full(6, 10.0)}})
-    changes: dict[int, Payload] = {device: Dense(np.zeros(6)) for device in range(5)}
+    changes: dict[int, Payload] = {device: dense_payload(np.zeros(6)) for device in range(5)}
 
-    _, outcome = close_round(prepared, first_plan(prepared), state, changes, measured=True)
+    _, outcome = close_with(prepared, first_plan(prepared), state, changes, measured=True)
 
     assert max(outcome.distances, key=outcome.distances.__getitem__) == 3
 
 
 def test_are_of_the_weighted_vectors() -> None:
-    prepared = small("devices.count=2", "devices.byzantine=0", aggregator={"kind": "mean"})
+    prepared = uncompressed("devices.count=2", "devices.byzantine=0", aggregator={"kind": "mean"})
     payloads = with_vectors([1.0] * 6, [1.0] * 6)
 
     distances = close(prepared, payloads, samples={0: 30, 1: 10}).distances
@@ -68,7 +81,7 @@ def test_are_of_the_weighted_vectors() -> None:
 @pytest.mark.parametrize("count", [5, 0])
 def test_are_absent_if_the_code_is_decoded_or_the_round_skipped(count: int) -> None:
     coding = {"kind": "draco-cyclic", "load": 3}
-    prepared = small("devices.byzantine=1", coding=coding, compressor={"kind": "identity"})
+    prepared = uncompressed("devices.byzantine=1", coding=coding, compressor={"kind": "identity"})
     payloads = dict(enumerate(payloads_for(prepared, first_plan(prepared))[:count]))
 
     outcome = close(prepared, payloads)
@@ -85,7 +98,7 @@ def test_are_accurate_for_vectors_near_to_the_aggregate(width: int) -> None:
     vectors[1, :16] += step
     vectors[2] *= -1
 
-    distances = distances_to(aggregate, vectors)
+    distances = np.sqrt(squared_distances_to(vectors, aggregate))
 
     assert distances[0] == 0
     assert distances[1] == pytest.approx(4 * step, rel=1e-3)
@@ -99,11 +112,12 @@ def test_of_sparse_vectors_are_those_of_dense_ones(dtype: type[np.floating[Any]]
     payloads = []
     for device in range(4):
         indices = np.sort(rng.choice(width, 50 * device, replace=False))
-        payloads.append(Sparse(width, indices, rng.normal(size=len(indices)).astype(dtype)))
+        payloads.append(sparse_payload(width, indices, rng.normal(size=len(indices)).astype(dtype)))
     (everywhere,) = np.nonzero(aggregate)
-    payloads.append(Sparse(width, everywhere, aggregate[everywhere]))
+    payloads.append(sparse_payload(width, everywhere, aggregate[everywhere]))
 
-    distances = sparse_distances_to(aggregate, payloads, [each.floats() for each in payloads])
+    vectors = [SparseVector(np.asarray(each.indices), each.values) for each in payloads]
+    distances = np.sqrt(sparse_squared_distances(vectors, aggregate))
 
-    expected = distances_to(aggregate, np.array([dense(payload) for payload in payloads]))
+    expected = [np.linalg.norm(dense(payload, width) - aggregate) for payload in payloads]
     assert distances == pytest.approx(expected, rel=1e-12, abs=1e-7)

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from samples import dense, first_plan, payloads_for, permutation_of, small
+from samples import close_with, dense, first_plan, payloads_for, permutation_of, small
 
-from comlad.rounds import ServerState, close_round, plan_round
+from comlad.rounds import ServerState, plan_round
 
 OWN = "downlink.permutation=own"
 
@@ -27,7 +27,7 @@ def test_the_server_steps_from_its_own_unrounded_model() -> None:
     plan = plan_round(prepared, state)
 
     replies = dict(enumerate(payloads_for(prepared, plan)))
-    after, outcome = close_round(prepared, plan, state, replies)
+    after, outcome = close_with(prepared, plan, state, replies)
 
     assert outcome.skipped is None
     assert after.model.tobytes() == state.model.tobytes()

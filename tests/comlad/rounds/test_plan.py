@@ -1,15 +1,8 @@
 import numpy as np
 import pytest
-from samples import first_plan, payloads_for, permutation_of, small
+from samples import close_with, first_plan, payloads_for, permutation_of, small
 
-from comlad.rounds import (
-    RoundPlan,
-    ServerState,
-    close_round,
-    draw_round,
-    initial_state,
-    plan_round,
-)
+from comlad.rounds import RoundPlan, ServerState, initial_state, plan_round
 
 
 def test_starts_from_zero() -> None:
@@ -42,14 +35,6 @@ def test_depends_on_the_seed_and_the_round_alone() -> None:
     assert first.tasks.tolist() == second.tasks.tolist()
     assert permutation_of(first).tolist() == permutation_of(second).tolist()
     assert first.plan_id == second.plan_id
-
-
-def test_uses_the_draws_that_were_made_for_its_round_before() -> None:
-    prepared, state = small(), ServerState(2, np.zeros(6))
-    draws = draw_round(prepared, 2)._replace(plan_id=7)
-
-    assert plan_round(prepared, state, draws).plan_id == 7
-    assert plan_round(prepared, state, draws._replace(round=1)).plan_id != 7
 
 
 def test_is_different_in_every_round_and_for_every_seed() -> None:
@@ -107,7 +92,7 @@ class TestFullRounds:
         for all_accepted in accepted:
             plan = plan_round(prepared, state)
             payloads = dict(enumerate(payloads_for(prepared, plan))) if all_accepted else {}
-            state, outcome = close_round(prepared, plan, state, payloads)
+            state, outcome = close_with(prepared, plan, state, payloads)
             assert (outcome.skipped is None) == all_accepted
         return plan_round(prepared, state)
 

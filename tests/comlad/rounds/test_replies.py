@@ -1,14 +1,25 @@
 """Which replies are accepted, and whether they are enough to close a round."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
-from samples import GOOD, dense, first_plan, payloads_for, small
+from samples import (
+    GOOD,
+    close_with,
+    dense_payload,
+    first_plan,
+    kept_indices,
+    payloads_for,
+    small,
+    sparse_payload,
+    uncompressed,
+)
 
-from comlad.compression import Dense, Payload, Sparse
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
-from comlad.rounds import Replies, close_round, initial_state, quorum_shortfall
-from comlad.rounds._replies import expected_byzantine
+from comlad.rounds import Replies, initial_state, quorum_shortfall
+from comlad.rounds._quorum import expected_byzantine
 
 TRIM_1 = "trim = 1: drops 1 at each end and leaves none of 2 vectors; must be less"
 
@@ -17,38 +28,53 @@ def replies_to(prepared: Prepared) -> Replies:
     return Replies(prepared, first_plan(prepared))
 
 
-@pytest.mark.parametrize("compressor", ["identity", "random-sparsification"])
-@pytest.mark.parametrize("missing", [set(), {1}])
-def test_long_replies_in_any_order_give_the_same_model(compressor: str, missing: set[int]) -> None:
-    keep = {} if compressor == "identity" else {"keep": 0.5}
-    prepared = small(
-        problem={"kind": "quadratic", "dimension": 40_000},
-        compressor={"kind": compressor, **keep},
-        aggregator={"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
-    )
-    replies, state = replies_to(prepared), initial_state(prepared)
-    payloads = dict(enumerate(payloads_for(prepared, replies.plan)))
-    sent = {device: payloads[device] for device in (4, 0, 3, 1, 2) if device not in missing}
+@pytest.mark.parametrize("participants", [None, (0, 2, 3, 4)])
+@pytest.mark.parametrize("arrived", [(4, 0, 3, 2), (4, 2)])
+def test_rows_are_in_the_order_of_ids(
+    participants: tuple[int, ...] | None, arrived: tuple[int, ...]
+) -> None:
+    prepared = uncompressed()
+    replies = Replies(prepared, replace(first_plan(prepared), participants=participants))
 
-    for device, payload in sent.items():
-        replies.accept(device, payload)
-    after, _ = close_round(prepared, replies.plan, state, replies.take_accepted())
+    for device in arrived:
+        replies.accept(device, np.full(6, float(device)).tobytes(), b"")
 
-    expected, _ = close_round(prepared, replies.plan, state, sent)
-    assert after.model.tobytes() == expected.model.tobytes()
-    assert (after.model != state.model).any()
+    assert replies.take_vectors().tolist() == [[device] * 6 for device in sorted(arrived)]
+
+
+def test_values_must_be_finite_in_the_type_of_the_rule() -> None:
+    prepared = uncompressed()
+    vars(prepared)["dtype"] = np.dtype(np.float32)  # as of a neural network
+    replies = replies_to(prepared)
+
+    replies.accept(0, np.full(6, 3e38).tobytes(), b"")
+    with pytest.raises(MessageError, match=r"^4e\+38 as value 0: must be finite in float32$"):
+        replies.accept(1, np.full(6, 4e38).tobytes(), b"")
+
+
+def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() -> None:
+    prepared = small("compressor.index=seeded")
+    replies = replies_to(prepared)
+
+    for device in range(5):
+        replies.accept(device, GOOD.value_bytes, b"")
+
+    chosen = [kept_indices(payload) for payload in payloads_for(prepared, replies.plan)]
+    assert [np.flatnonzero(row).tolist() for row in replies.take_vectors()] == chosen
+    assert chosen != [chosen[0]] * 5
 
 
 def test_sparse_replies_are_stored_with_short_indices() -> None:
     dimension = 200_000
     problem = {"kind": "quadratic", "dimension": dimension}
     replies = replies_to(small("compressor.keep=0.1", problem=problem))
-    sent = Sparse(dimension, np.arange(0, dimension, 10), np.ones(dimension // 10, np.float32))
+    sent = sparse_payload(
+        dimension, np.arange(0, dimension, 10), np.ones(dimension // 10, np.float32)
+    )
 
-    replies.accept(3, sent)
+    replies.accept(3, sent.value_bytes, sent.index_bytes)
 
-    (stored,) = replies.accepted.values()
-    assert isinstance(stored, Sparse)
+    (stored,) = replies.take_sparse()
     assert stored.indices.dtype == np.int32
     assert (stored.indices == sent.indices).all()
 
@@ -57,10 +83,10 @@ class TestReplies:
     def test_are_accepted_rejected_or_missing(self) -> None:
         replies = replies_to(small())
 
-        replies.accept(3, GOOD)
+        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, "malformed")
 
-        assert replies.accepted == {3: GOOD}
+        assert replies.accepted == [3]
         assert replies.rejected == {1: "malformed"}
         assert replies.missing() == [0, 2, 4]
         assert replies.all_replied({1, 3})
@@ -70,43 +96,16 @@ class TestReplies:
 
     def test_cannot_be_replaced_by_a_second_one(self) -> None:
         replies = replies_to(small())
-        replies.accept(3, GOOD)
+        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, "malformed")
 
         for device in (1, 3):
             with pytest.raises(MessageError, match="a second reply of device") as caught:
-                replies.accept(device, GOOD)
+                replies.accept(device, GOOD.value_bytes, GOOD.index_bytes)
             assert caught.value.status == Status.ALREADY_EXISTS
             replies.reject(device, "again")
         assert replies.rejected == {1: "malformed"}
         assert replies.stray == [(1, "again"), (3, "again")]
-
-    @pytest.mark.parametrize(
-        ("payload", "reason"),
-        [
-            (Dense(np.ones(6, np.float32)), "must be sparse float32, 4 values"),
-            (Sparse(6, GOOD.indices, np.ones(4)), "must be sparse float32, 4 values"),
-            (Sparse(6, GOOD.indices, np.array([1, np.nan, 1, 1], np.float32)), "nan as value 1"),
-        ],
-    )
-    def test_must_be_what_an_honest_device_could_send(self, payload: Payload, reason: str) -> None:
-        replies = replies_to(small())
-
-        with pytest.raises(MessageError, match=reason):
-            replies.accept(3, payload)
-
-        assert replies.missing() == [0, 1, 2, 3, 4]
-
-    def test_can_be_taken_once(self) -> None:
-        replies = replies_to(small())
-        replies.accept(3, GOOD)
-
-        ((device, payload),) = replies.take_accepted()
-
-        assert device == 3
-        assert dense(payload).tolist() == dense(GOOD).tolist()
-        assert not replies.accepted
-        assert replies.missing() == [0, 1, 2, 4]
 
 
 class TestExpectedByzantine:
@@ -138,9 +137,9 @@ def test_one_honest_straggler_does_not_reverse_the_step() -> None:
         step={"learning_rate": 1.0},
     )
     plan, state = first_plan(prepared), initial_state(prepared)
-    payloads = {i: Dense(np.full(6, -1e6 if i > 7 else 1.0)) for i in range(1, 10)}
+    payloads = {i: dense_payload(np.full(6, -1e6 if i > 7 else 1.0)) for i in range(1, 10)}
 
-    state, _ = close_round(prepared, plan, state, payloads)
+    state, _ = close_with(prepared, plan, state, payloads)
 
     assert state.model.tolist() == [-1.0] * 6
 

@@ -148,7 +148,7 @@ def test_is_restored_from_its_table() -> None:
     byte_count.add(UP, PAYLOAD, (0, 2), 7, slot=1)
     byte_count.add(UP, MESSAGE, (0, 2), 9)
     byte_count.add(Direction.DOWN, MESSAGE, (1,), 8)
-    byte_count.count_message(UP, 9)
+    byte_count.add_message(UP, [(1,)], 9)
     byte_count.add_tcp((0, 2), (50, 60))
     byte_count.add_tcp((1,), (5, 6))
     byte_count.add_link((0, 1, 2), None)

@@ -59,7 +59,7 @@ class TestLink:
 class TestOverhead:
     def test_is_absent_without_tcp(self) -> None:
         byte_count = ByteCount(1)
-        byte_count.count_message(UP, 10)
+        byte_count.add_message(UP, [(0,)], 10)
 
         assert byte_count.overhead() == {}
 
@@ -78,10 +78,9 @@ class TestOverhead:
         self, size: int, frames: int
     ) -> None:
         byte_count = ByteCount(1)
-        byte_count.add(UP, Layer.MESSAGE, (0,), size)
         byte_count.add_tcp((0,), (size + 100, 0))
 
-        byte_count.count_message(UP, size)
+        byte_count.add_message(UP, [(0,)], size)
 
         up = byte_count.overhead()["up"]
         assert up["messages"] == 1
@@ -94,8 +93,7 @@ class TestOverhead:
         total = ByteCount(1)
         for _ in range(3):
             part = ByteCount(1)
-            part.count_message(DOWN, 5_000_000)
-            part.add(DOWN, Layer.MESSAGE, (0,), 5_000_000)
+            part.add_message(DOWN, [(0,)], 5_000_000)
             part.add_tcp((0,), (0, 5_000_100))
             part.add_link((0,), Traffic(0, 5_230_000, 0, 3454))
             total.include(part)

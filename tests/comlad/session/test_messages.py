@@ -8,7 +8,7 @@ import pytest
 from samples import tables
 
 from comlad.attacks import SignFlip
-from comlad.devices import DeviceStates, StateHistory, device_messages
+from comlad.devices import StateHistory, device_messages
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
 from comlad.rounds import Assignment
@@ -40,10 +40,11 @@ def random_experiment(rng: random.Random) -> Prepared:
         sparse: dict[str, Any] = {
             "kind": "random-sparsification",
             "keep": rng.choice((1, 0.05, 0.3, 1.0)),
-            "index": rng.choice(("auto", "gaps", "bitmap", "rice", "seeded", "common")),
+            "index": rng.choice(("auto", "auto", "seeded", "common")),
             "values": rng.choice(("float32", "float64", "float16")),
         }
-        quantized = {"kind": rng.choice(QUANTIZED)}
+        kind = rng.choice(QUANTIZED)
+        quantized = {"kind": kind, "levels": 5} if kind == "qsgd" else {"kind": kind}
         drawn = {"per_round": rng.randint(2, count)} if rng.random() < 0.4 else {}
         changes = {
             "devices": {"count": count, "byzantine": byzantine, "too_few": "skip"} | drawn,
@@ -87,12 +88,9 @@ class Process:
         assert isinstance(assignment, Assignment)
         self.last_plan = opened.plan.plan_id
         asked = self.group.of_slots(assignment.slots)
-        before: DeviceStates = {}
-        if not asked.is_stateless:
-            before, _ = self.history.states_before(assignment, asked)
+        before, _ = self.history.states_before(assignment, asked)
         payloads, after = device_messages(asked, assignment, before)
-        if not asked.is_stateless:
-            self.history.add(assignment, asked, before, after, ())
+        self.history.add(assignment, asked, before, after, ())
         replies = [
             None if device in missing else payload
             for device, payload in zip(asked.devices, payloads, strict=True)
@@ -104,14 +102,11 @@ def run_round(
     session: Session, processes: Sequence[Process], missing: frozenset[int], rng: random.Random
 ) -> ClosedRound:
     opened = session.open_round()
-    session.draw_ahead()
     replies = {process.devices: process.reply(opened, missing) for process in processes}
     messages = [(stream, data) for stream, data in replies.items() if data is not None]
     rng.shuffle(messages)
-    first = rng.randint(0, len(messages))
-    for together in (messages[:first], messages[first:]):
-        if together:
-            assert not any(opened.inbox.receive_all(dict(together)).values())
+    for stream, data in messages:
+        assert not opened.inbox.receive(stream, data)
     closed = session.close_round(opened)
     session.record(closed)
     return closed
@@ -123,7 +118,7 @@ def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
     return table
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(40))
 def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
     rng = random.Random(seed)
     prepared = random_experiment(rng)

@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
+from reply_samples import reply_to
 from samples import fresh_rng, small
 
 from comlad.devices import DeviceStates, device_messages, local_group
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
 from comlad.runs import RoundRecord
-from comlad.session import Session, Simulation
-from comlad.wire import encode_reply
+from comlad.session import Session
 
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
@@ -37,9 +37,9 @@ def run(
         assignment = opened.plan.assignment_for(group.devices)
         payloads, states = device_messages(group, assignment, states)
         for devices in (processes[i] for i in rng.permutation(len(processes))):
-            opened.broadcast.count_bytes(opened.byte_count, [devices])
+            opened.broadcast.count_simulated([devices], [], opened.byte_count)
             if not set(devices) & set(missing):
-                reply = encode_reply(assignment, [payloads[device] for device in devices])
+                reply = reply_to(assignment, [payloads[device] for device in devices])
                 assert opened.inbox.receive(devices, reply) == []
         records.append(session.record(session.close_round(opened)))
     return session.summary("inprocess", 0.0, {}), records
@@ -174,43 +174,3 @@ def test_sums_up_a_run_that_was_stopped_early() -> None:
     assert session.is_over
     assert summary["stopped"] == "stopped by hand"
     assert summary["rounds"] == 0
-
-
-ATTACKS = ["sign-flip", "crash", "non-finite", "mimic", "quantizer-range"]
-COMPRESSORS: list[dict[str, Any]] = [
-    {"kind": "identity"},
-    {"kind": "random-sparsification", "keep": 3},
-    {"kind": "stochastic-quantization", "range": [-100.0, 100.0]},
-]
-
-
-@pytest.mark.parametrize("compressor", COMPRESSORS, ids=lambda table: table["kind"])
-@pytest.mark.parametrize("attack", ATTACKS)
-def test_a_simulation_gives_the_same_rounds_with_and_without_messages(
-    attack: str, compressor: dict[str, Any]
-) -> None:
-    prepared = small(attack={"kind": attack}, compressor=compressor, rounds=5)
-    sent, not_sent = (Simulation(prepared, messages=messages) for messages in (True, False))
-
-    for _ in range(5):
-        one, other = sent.record(sent.run_round()), not_sent.record(not_sent.run_round())
-        assert one.metrics == other.metrics
-        assert one.attendance.missing == other.attendance.missing
-        assert one.attendance.rejected.keys() == other.attendance.rejected.keys()
-
-    assert sent.session.state.model.tobytes() == not_sent.session.state.model.tobytes()
-
-
-def test_plans_the_same_rounds_if_they_are_drawn_ahead() -> None:
-    sessions = [Session(small("rounds=40")) for _ in range(2)]
-
-    def next_round() -> tuple[list[int], ...]:
-        opened = [session.open_round() for session in sessions]
-        sessions[0].draw_ahead()
-        for session, round in zip(sessions, opened, strict=True):
-            session.close_round(round)
-        return tuple([each.plan.plan_id, *each.plan.tasks.tolist()] for each in opened)
-
-    for _ in range(40):
-        ahead, afterwards = next_round()
-        assert ahead == afterwards

@@ -7,19 +7,13 @@ from functools import cached_property
 from typing import Any
 
 import pytest
-from samples import fresh_rng, name_of, small
+from samples import close_with, fresh_rng, name_of, small
 
 from comlad.compression import Payload
-from comlad.devices import (
-    DeviceGroup,
-    DeviceStates,
-    StateHistory,
-    device_messages,
-    local_group,
-)
+from comlad.devices import DeviceGroup, DeviceStates, StateHistory, device_messages, local_group
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared, draw_participants
-from comlad.rounds import RoundPlan, ServerState, close_round, initial_state, plan_round
+from comlad.rounds import RoundPlan, ServerState, initial_state, plan_round
 from comlad.runs import read_attendance
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
@@ -141,7 +135,7 @@ class Cluster:
         if plan.participants is not None:
             line["participants"] = plan.participants
         self.rounds_jsonl.append(json.dumps({**line, "recovered": recovered}))
-        self.state, _ = close_round(self.prepared, plan, self.state, accepted, len(rejected))
+        self.state, _ = close_with(self.prepared, plan, self.state, accepted, len(rejected))
 
     def restart(self, device: int) -> None:
         fetches = self.processes[device].fetches
@@ -191,7 +185,7 @@ def test_an_in_process_run_repeats_a_recorded_one(
         cluster.round(lose=0.2, restart=0.1, reject=0.1)
 
     attendance = read_attendance(cluster.rounds_jsonl, DEVICES, ROUNDS)
-    simulation = Simulation(cluster.prepared, messages=False, attendance=attendance)
+    simulation = Simulation(cluster.prepared, attendance=attendance)
     for _ in range(ROUNDS):
         simulation.run_round()
 
@@ -207,10 +201,10 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
     cluster = Cluster(prepared)
     for _ in range(10):
         cluster.round(lose=0.2)
-    snapshot = Simulation(prepared, messages=False).snapshot()
+    snapshot = Simulation(prepared).snapshot()
     snapshot = Snapshot.of(cluster.state, snapshot.summary, {})
 
-    simulation = Simulation(prepared, messages=False, snapshot=snapshot)
+    simulation = Simulation(prepared, snapshot=snapshot)
     restarted = Cluster(prepared, snapshot.server_state(prepared))
     for _ in range(10):
         simulation.run_round()

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from reply_samples import sample_welcome
+from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.compression import RandomSparsification
@@ -36,7 +36,7 @@ def plan_of(
 
 
 def round_for(plan: RoundPlan, devices: list[int]) -> pb.Round:
-    return pb.TrainResponse.FromString(Broadcast(plan, Downlink()).message(devices)).round
+    return pb.TrainResponse.FromString(round_to(Broadcast(plan, Downlink()), devices)).round
 
 
 def decoded(round: pb.Round, count: int, dimension: int, **changes: Any) -> Assignment:
@@ -168,26 +168,26 @@ class TestCountedBytes:
     def test_equal_the_size_of_the_message(self, devices: tuple[int, ...]) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
 
-        broadcast.count_bytes(counted, [devices])
+        broadcast.count_simulated([devices], [], counted)
 
-        size = len(broadcast.message(devices))
+        size = len(round_to(broadcast, devices))
         assert counted.total(DOWN, Layer.MESSAGE) == size
         assert counted.total(DOWN, Layer.PAYLOAD) == 10 * 8 + 300 * 2
 
     def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink()), ByteCount(300)
 
-        broadcast.count_bytes(counted, [(3, 1)])
+        broadcast.count_simulated([(3, 1)], [], counted)
 
         assert counted.by_stream()[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
-        assert counted.total(DOWN, Layer.MESSAGE) == len(broadcast.message((3, 1)))
+        assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (3, 1)))
 
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
 
-        broadcast.count_bytes(counted, [(3,)])
+        broadcast.count_simulated([(3,)], [], counted)
 
-        assert counted.by_device()["down"]["message"][3] == len(broadcast.message([3]))
+        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
         assert counted.by_device()["down"]["payload"][3] == 680
         assert counted.by_stream() == []
 
@@ -196,11 +196,11 @@ class TestCountedBytes:
         devices = tuple(int(np.flatnonzero(plan.tasks == task)[0]) for task in (0, 127, 128, 16384))
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(20_000)
 
-        broadcast.count_bytes(counted, [devices])
+        broadcast.count_simulated([devices], [], counted)
 
         own = counted.by_device()["down"]["message"]
         assert [own[device] for device in devices] == [1, 1, 2, 3]
-        shared = len(broadcast.message(devices)) - 7
+        shared = len(round_to(broadcast, devices)) - 7
         assert counted.by_stream()[0]["down"] == {"payload": 80 + 40_000, "message": shared}
 
     def test_of_last_accepted_replies_belong_to_each_device(self) -> None:
@@ -209,12 +209,12 @@ class TestCountedBytes:
         plan = replace(plan, last_accepted=tuple(LastAccepted(round, 2**31) for round in rounds))
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_bytes(counted, [tuple(range(8))])
+        broadcast.count_simulated([tuple(range(8))], [], counted)
 
         # Of each device's bytes one is its task, and four are the checksum.
         own = counted.by_device()["down"]["message"]
         assert [size - 5 for size in own] == [1, 1, 1, 2, 2, 3, 4, 5]
-        size = len(broadcast.message(range(8)))
+        size = len(round_to(broadcast, range(8)))
         assert counted.total(DOWN, Layer.MESSAGE) == size
         assert counted.by_stream()[0]["down"]["message"] == size - sum(own)
 
@@ -222,9 +222,9 @@ class TestCountedBytes:
         plan = replace(plan_of(8, 10), last_accepted=(LastAccepted(2),) * 8)
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_bytes(counted, [(3,)])
+        broadcast.count_simulated([(3,)], [], counted)
 
-        assert counted.by_device()["down"]["message"][3] == len(broadcast.message([3]))
+        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
         assert counted.by_device()["down"]["payload"][3] == 10 * 8 + 8
 
     def test_of_devices_that_take_no_part_are_none(self) -> None:
@@ -232,10 +232,10 @@ class TestCountedBytes:
         plan = replace(plan_of(8, 10), participants=(1, 4, 6), mask_keys=keys)
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_bytes(counted, [(0, 1, 6, 7)])
+        broadcast.count_simulated([(0, 1, 6, 7)], [], counted)
 
         assert counted.by_device()["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
-        assert counted.total(DOWN, Layer.MESSAGE) == len(broadcast.message((0, 1, 6, 7)))
+        assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (0, 1, 6, 7)))
         round = round_for(plan, [0, 1, 6, 7])
         assert round.slots == [1, 2]
         assert round.mask_keys == keys[1] + keys[6]
@@ -249,7 +249,7 @@ class TestCountedBytes:
             full_round=True,
         )
 
-        size = len(Broadcast(plan, Downlink()).message(range(devices)))
+        size = len(round_to(Broadcast(plan, Downlink()), range(devices)))
 
         assert size <= RoundDecoder(sample_welcome(300, 10, devices)).max_bytes
 
@@ -287,7 +287,7 @@ class TestRejects:
     def test_a_second_model(self) -> None:
         plan = first_plan(small())
         own = pb.Round(model_float32=bytes(24)).SerializeToString()
-        message = Broadcast(plan, Downlink()).message([4, 1])
+        message = round_to(Broadcast(plan, Downlink()), [4, 1])
         message = bytes([message[0], message[1] + len(own)]) + message[2:] + own
 
         with pytest.raises(MessageError, match=r"^two models: must be one$"):
@@ -302,7 +302,7 @@ class TestRejects:
             RoundDecoder(sample_welcome(5, 6, 2)).decode(response.SerializeToString())
 
     def test_a_message_that_was_cut_off(self) -> None:
-        message = Broadcast(first_plan(small()), Downlink()).message([4, 1])
+        message = round_to(Broadcast(first_plan(small()), Downlink()), [4, 1])
 
         for size in range(1, len(message)):
             with pytest.raises(MessageError):
@@ -352,6 +352,6 @@ class TestRejects:
 def test_encodes_a_round_as_recorded(downlink: dict[str, Any], data: str) -> None:
     prepared = small(downlink=downlink)
 
-    message = Broadcast(first_plan(prepared), prepared.experiment.downlink).message((4, 1))
+    message = round_to(Broadcast(first_plan(prepared), prepared.experiment.downlink), (4, 1))
 
     assert message == bytes.fromhex(data)

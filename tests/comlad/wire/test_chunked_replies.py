@@ -1,15 +1,14 @@
 """Replies in chunks: valid, late, and invalid ones."""
 
-import hashlib
 import tracemalloc
 from typing import Any
 
 import numpy as np
 import pytest
 from reply_samples import chunked_reply_to, reply_to
-from samples import dense, open_inbox, reject, small
+from samples import accepted_vectors, dense_payload, open_inbox, reject, small
 
-from comlad.compression import Dense, Payload
+from comlad.compression import Payload
 from comlad.errors import Status
 from comlad.experiment import Prepared
 from comlad.rounds import RoundPlan
@@ -41,10 +40,10 @@ def opened(prepared: Prepared) -> Opened:
     return open_inbox(prepared)
 
 
-def vector(first: float = 1.0) -> Dense:
+def vector(first: float = 1.0) -> Payload:
     values = np.zeros(Q)
     values[0] = first
-    return Dense(values)
+    return dense_payload(values)
 
 
 def chunks(plan: RoundPlan, *payloads: Payload) -> list[bytes]:
@@ -53,8 +52,8 @@ def chunks(plan: RoundPlan, *payloads: Payload) -> list[bytes]:
     return messages
 
 
-def chunk(plan: int, offset: int, data: bytes, sha256: bytes = b"") -> bytes:
-    made = pb.Chunk(plan_id=plan, offset=offset, data=data, sha256=sha256)
+def chunk(plan: int, offset: int, data: bytes, last: bool = False) -> bytes:
+    made = pb.Chunk(plan_id=plan, offset=offset, data=data, last=last)
     return pb.TrainRequest(chunk=made).SerializeToString()
 
 
@@ -76,19 +75,14 @@ class TestAReplyInChunks:
         assert inbox.replies.missing() == [0, 1, 2, 3, 4]
         assert feed(inbox, (2,), [last]) == []
 
-        assert dense(inbox.replies.accepted[2]).tobytes() == vector(7).values.tobytes()  # type: ignore[union-attr]
+        assert accepted_vectors(inbox.replies)[2].tobytes() == vector(7).values.tobytes()
 
     def test_may_have_parts_of_several_devices(self, opened: Opened) -> None:
         inbox, plan, _ = opened
 
         assert feed(inbox, (4, 1), chunks(plan, vector(3), vector(5))) == []
 
-        assert {
-            device: dense(accepted)[0] for device, accepted in inbox.replies.accepted.items()
-        } == {
-            4: 3,
-            1: 5,
-        }
+        assert {i: row[0] for i, row in accepted_vectors(inbox.replies).items()} == {4: 3, 1: 5}
 
     def test_may_interleave_with_those_of_another_stream(self, opened: Opened) -> None:
         inbox, plan, _ = opened
@@ -97,12 +91,7 @@ class TestAReplyInChunks:
         for one, two in both:
             assert feed(inbox, (0,), [one]) == feed(inbox, (1,), [two]) == []
 
-        assert {
-            device: dense(accepted)[0] for device, accepted in inbox.replies.accepted.items()
-        } == {
-            0: 3,
-            1: 5,
-        }
+        assert {i: row[0] for i, row in accepted_vectors(inbox.replies).items()} == {0: 3, 1: 5}
 
     @pytest.mark.parametrize("stream", [(2,), (4, 1)])
     def test_counts_the_bytes_of_all_messages(
@@ -160,7 +149,7 @@ class TestAReplyInChunks:
         reasons = feed(inbox, (2,), chunks(plan, vector(5)))
 
         assert reasons == ["a second reply of device 2: the first one is kept"]
-        assert dense(inbox.replies.accepted[2])[0] == 3
+        assert accepted_vectors(inbox.replies)[2][0] == 3
 
     def test_takes_no_memory_if_it_is_the_second_one(self, opened: Opened) -> None:
         inbox, plan, _ = opened
@@ -186,7 +175,7 @@ def first_chunk(plan: int) -> list[bytes]:
 
 def nested_chunks(plan: int) -> list[bytes]:
     inner = chunk(plan, 0, SMALL)
-    return [chunk(plan, 0, inner, hashlib.sha256(inner).digest())]
+    return [chunk(plan, 0, inner, last=True)]
 
 
 # What device 2 sends instead of its reply, and why the last message is rejected.
@@ -216,18 +205,13 @@ INVALID_CHUNKS: dict[str, tuple[Any, str, Status]] = {
         "a chunk of 0 bytes: must be at least 16384",
         Status.INVALID_ARGUMENT,
     ),
-    "another digest": (
-        lambda plan: [*first_chunk(plan), chunk(plan, len(SMALL), SMALL, b"wrong")],
-        "chunks with digest ",
-        Status.INVALID_ARGUMENT,
-    ),
     "a chunk in chunks": (
         nested_chunks,
         "a message after Ready: must be a Reply",
         Status.INVALID_ARGUMENT,
     ),
     "bytes that are not a message": (
-        lambda plan: [chunk(plan, 0, b"\xff" * 9, hashlib.sha256(b"\xff" * 9).digest())],
+        lambda plan: [chunk(plan, 0, b"\xff" * 9, last=True)],
         "bytes that are not a TrainRequest",
         Status.INVALID_ARGUMENT,
     ),
@@ -254,7 +238,7 @@ def test_rejects_invalid_chunks(
     assert rejection.status == status
     assert list(inbox.replies.rejected) == [2]
     assert feed(inbox, (2,), chunks(plan)) == ["a second reply of device 2: the first one is kept"]
-    assert inbox.replies.accepted == {}
+    assert inbox.replies.accepted == []
 
 
 @pytest.mark.parametrize("kind", ["a second beginning", "no beginning", "single bytes"])

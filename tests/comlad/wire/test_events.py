@@ -6,7 +6,7 @@ from samples import first_plan, small
 
 from comlad.config import Identity, parse_identity
 from comlad.errors import MessageError, Status
-from comlad.rounds import LastAccepted
+from comlad.rounds import LastAccepted, Replies
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
@@ -22,7 +22,7 @@ from comlad.wire import (
     reply_bound,
     transport_bound,
 )
-from comlad.wire._replies import plan_bound
+from comlad.wire._uplink import plan_bound
 
 
 def rejection_of(devices: list[int]) -> MessageError:
@@ -184,9 +184,9 @@ class TestSizeLimits:
     def test_follow_from_the_experiment(self) -> None:
         prepared = small()
 
-        # Four gaps of one byte, four float32, and framing.
-        assert reply_bound(prepared, 1) == 20 + 2 * 64
-        assert reply_bound(prepared, 3) == 3 * (20 + 64) + 64
+        # One byte of indices, four float32, and framing.
+        assert reply_bound(prepared, 1) == 17 + 2 * 64
+        assert reply_bound(prepared, 3) == 3 * (17 + 64) + 64
 
     def test_admit_a_reply_of_all_devices(self) -> None:
         prepared = small(
@@ -225,7 +225,7 @@ class TestSizeLimitOfAPlan:
             problem={"kind": "quadratic", "dimension": 1000},
         )
         plan = replace(first_plan(prepared), **changes)
-        bound = plan_bound(prepared, plan, devices)
+        bound = plan_bound(Replies(prepared, plan), devices)
         assert bound <= reply_bound(prepared, len(devices))
         return bound
 

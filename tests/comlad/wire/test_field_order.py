@@ -5,11 +5,10 @@ from typing import Any
 import numpy as np
 import pytest
 from google.protobuf.descriptor import Descriptor
-from reply_samples import chunked_reply_to
-from samples import GOOD, first_plan, small
+from reply_samples import chunked_reply_to, messages_to, round_to
+from samples import GOOD, dense_payload, first_plan, small
 from wire_trees import Nodes, parse
 
-from comlad.compression import Dense
 from comlad.experiment import Downlink
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast
@@ -56,7 +55,7 @@ def test_in_a_round(dimension: int, changes: dict[str, Any]) -> None:
     prepared = small(**{"problem": {"kind": "quadratic", "dimension": dimension}, **changes})
     broadcast = Broadcast(first_plan(prepared), prepared.experiment.downlink)
 
-    messages = [message for message, _ in broadcast.messages((4, 1))]
+    messages = [message for message, _ in messages_to(broadcast, (4, 1))]
 
     assert_one_event(messages, pb.TrainResponse, chunks=dimension == LARGE)
 
@@ -69,16 +68,16 @@ def test_in_a_change_of_the_model(dimension: int, changed: int) -> None:
     after = type(plan)(1, 7, model, plan.permutation, plan.tasks)
 
     broadcast = Broadcast(after, Downlink(delta=True), plan)
-    messages = [message for message, _ in broadcast.messages((4, 1), plan.plan_id)]
+    messages = [message for message, _ in messages_to(broadcast, (4, 1), plan.plan_id)]
 
     assert_one_event(messages, pb.TrainResponse, chunks=changed == LARGE)
-    response = pb.TrainResponse.FromString(broadcast.message((4, 1), plan.plan_id))
+    response = pb.TrainResponse.FromString(round_to(broadcast, (4, 1), plan.plan_id))
     assert response.round.WhichOneof("model") == "model_change"
 
 
 @pytest.mark.parametrize("dimension", [6, LARGE // 2, LARGE])
 def test_in_a_reply(dimension: int) -> None:
-    dense = Dense(np.ones(dimension))
+    dense = dense_payload(np.ones(dimension))
 
     messages = list(chunked_reply_to(first_plan(small()), [dense, GOOD, None]))
 

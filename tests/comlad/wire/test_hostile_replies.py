@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 from reply_samples import reply_to
-from samples import GOOD, dense, open_inbox, reject, small
+from samples import GOOD, accepted_vectors, dense, open_inbox, reject, small, sparse_payload
 
-from comlad.compression import Dense, Masked, Payload, SignValues, Sparse
+from comlad.compression import Payload
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
@@ -35,8 +35,8 @@ def sent(payload: Payload) -> Callable[[RoundPlan], bytes]:
 
 
 def spoil(name: str, value: Any) -> Callable[[RoundPlan], bytes]:
-    """A message with another value in a field of the sparse vector."""
-    return edited(lambda reply: setattr(reply.parts[0].sparse, name, value))
+    """A message with another value in a field of the device's part."""
+    return edited(lambda reply: setattr(reply.parts[0], name, value))
 
 
 # Messages of device 2, alone on its stream; why each is rejected, and with which status.
@@ -48,94 +48,27 @@ REJECTED: dict[str, tuple[Callable[[RoundPlan], bytes], str, Status]] = {
     "oversize": (lambda _: bytes(1000), "a message of 1000 bytes: must be at most", TOO_LARGE),
     "a second join": (lambda _: encode_join([1]), "a message after Ready", INVALID),
     "a second ready": (lambda _: encode_ready(), "a message after Ready", INVALID),
-    "another dimension": (
-        spoil("dimension", 7),
-        "a vector of dimension 7: must be 6",
-        INVALID,
-    ),
-    "an index out of range": (spoil("gaps", b"\x00\x02\x01\x03"), "an index past the end", INVALID),
-    "a repeated index": (spoil("gaps", b"\x00\x02\x00\x02"), "index 2 repeats the one", INVALID),
-    "a descending index": (  # an overflow would step back by one
-        spoil("gaps", b"\x00\x02\xff\xff\xff\xff\x0f\x01"),
-        "an index past the end",
-        INVALID,
-    ),
-    "an index of 2^35": (
-        spoil("gaps", b"\x00\x02\x80\x80\x80\x80\x80\x01\x01"),
-        "an index in more bytes than it needs",
-        INVALID,
-    ),
-    "an index in a long form": (
-        spoil("gaps", b"\x00\x82\x00\x01\x02"),
-        "an index in more bytes than it needs",
-        INVALID,
-    ),
-    "fewer indices than values": (
-        spoil("gaps", b"\x00\x02\x01"),
-        "3 whole indices for 4 values",
-        INVALID,
-    ),
+    "an index out of range": (spoil("indices", b"\x47"), "index 6: must be less than", INVALID),
+    "fewer indices": (spoil("indices", b"\7"), "3 indices in a Rice code: must be 4", INVALID),
+    "no indices": (spoil("indices", b""), "0 indices in a Rice code: must be 4", INVALID),
+    "long indices": (spoil("indices", b"\7\1"), "2 bytes of indices: must be at most 1", INVALID),
     "not a number": (
-        sent(Sparse(6, GOOD.indices, np.array([1, np.nan, 1, 1], np.float32))),
+        sent(sparse_payload(6, GOOD.indices, np.array([1, np.nan, 1, 1], np.float32))),
         "nan as value 1: must be finite",
         INVALID,
     ),
     "infinity": (
-        sent(Sparse(6, GOOD.indices, np.array([1, 1, 1, -np.inf], np.float32))),
+        sent(sparse_payload(6, GOOD.indices, np.array([1, 1, 1, -np.inf], np.float32))),
         "-inf as value 3: must be finite",
         INVALID,
     ),
     "a signalling NaN": (
-        spoil("float32", bytes(12) + bytes.fromhex("010080ff")),
+        spoil("values", bytes(12) + bytes.fromhex("010080ff")),
         "nan as value 3: must be finite",
         INVALID,
     ),
-    "half a value": (spoil("float32", bytes(15)), "15 bytes of float32: must be a", INVALID),
-    "too many values": (
-        sent(Sparse(6, np.arange(5), np.ones(5, np.float32))),
-        "sparse float32, 5 values: must be sparse float32, 4 values",
-        INVALID,
-    ),
-    "too few values": (
-        sent(Sparse(6, np.arange(3), np.ones(3, np.float32))),
-        "sparse float32, 3 values: must be sparse float32, 4 values",
-        INVALID,
-    ),
-    "wider values": (
-        sent(Sparse(6, GOOD.indices, np.ones(4))),
-        "sparse float64, 4 values: must be sparse float32, 4 values",
-        INVALID,
-    ),
-    "dense instead of sparse": (
-        sent(Dense(np.ones(6, np.float32))),
-        "dense float32, 6 values: must be sparse float32, 4 values",
-        INVALID,
-    ),
-    "codes instead of floats": (
-        sent(Sparse(6, GOOD.indices, SignValues(1.0, np.zeros(4, bool)))),
-        "sparse sign, 4 values: must be sparse float32, 4 values",
-        INVALID,
-    ),
-    "codes of an infinite scale": (
-        sent(Sparse(6, GOOD.indices, SignValues(np.inf, np.zeros(4, bool)))),
-        "inf as scale: must be finite",
-        INVALID,
-    ),
-    "no indices": (
-        sent(Masked(6, GOOD.indices, GOOD.values)),
-        "a masked vector: the server chose no coordinates in this round",
-        INVALID,
-    ),
-    "a vector without values": (
-        edited(lambda reply: reply.parts[0].sparse.ClearField("float32")),
-        "a vector without values",
-        INVALID,
-    ),
-    "an empty part": (
-        edited(lambda reply: reply.parts[0].ClearField("sparse")),
-        "a part without a vector: must be dense, sparse or masked",
-        INVALID,
-    ),
+    "half a value": (spoil("values", bytes(15)), "15 bytes of values: must be 16", INVALID),
+    "no values": (spoil("values", b""), "0 bytes of values: must be 16", INVALID),
 }
 # Messages that are not a reply to this round, so that the device can still reply.
 STRAY: dict[str, tuple[Callable[[RoundPlan], bytes], str, Status]] = {
@@ -184,7 +117,7 @@ class TestARejectedMessage:
 
         _, rejection = reject(inbox, (2,), reply_to(plan, [GOOD]))
 
-        assert inbox.replies.accepted == {}
+        assert inbox.replies.accepted == []
         assert inbox.replies.rejected[2].startswith(reason)
         assert rejection.status == EXISTS
         assert inbox.replies.all_replied([2])
@@ -198,7 +131,7 @@ class TestARejectedMessage:
 
         reject(inbox, (2,), make(plan))
 
-        assert dense(inbox.replies.accepted[2]).tobytes() == dense(GOOD).tobytes()
+        assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
         assert inbox.replies.rejected == {}
         assert [device for device, _ in inbox.replies.stray] == [2]
 

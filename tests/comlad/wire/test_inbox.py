@@ -1,24 +1,26 @@
 """Replies that are accepted, and their bytes."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from reply_samples import chunked_reply_to, reply_to
-from samples import GOOD, dense, first_plan, name_of, open_inbox, payloads_for, reject, small
-
-from comlad.compression import (
-    Dense,
-    IndexCodec,
-    Masked,
-    Payload,
-    PayloadRows,
-    RandomSparsification,
-    Sparse,
-    rice_parameter,
+from samples import (
+    GOOD,
+    accepted_vectors,
+    dense_payload,
+    first_plan,
+    open_inbox,
+    payloads_for,
+    reject,
+    small,
+    sparse_payload,
 )
+
+from comlad.compression import Payload
 from comlad.errors import Status
 from comlad.experiment import Prepared, prepare
 from comlad.problems import PROBLEMS
@@ -26,7 +28,7 @@ from comlad.rounds import LastAccepted, Replies, RoundPlan
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound
-from comlad.wire._replies import plan_bound
+from comlad.wire._uplink import plan_bound
 
 UP, DOWN = Direction.UP, Direction.DOWN
 PAYLOAD, MESSAGE = Layer.PAYLOAD, Layer.MESSAGE
@@ -36,35 +38,6 @@ Stream = tuple[int, ...]
 def reply_of(prepared: Prepared, plan: RoundPlan, stream: Stream) -> bytes:
     payloads = payloads_for(prepared, plan)
     return reply_to(plan, [payloads[device] for device in stream])
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {},
-        {"compressor": {"kind": "identity"}},
-        {"compressor": {"kind": "identity", "values": "float32"}},
-        {"compressor": {"kind": "random-sparsification", "keep": 2, "values": "float64"}},
-        {"compressor": {"kind": "random-sparsification", "keep": 2, "index": "common"}},
-        {"compressor": {"kind": "natural"}},
-        {"compressor": {"kind": "stochastic-quantization"}},
-        {"compressor": [{"kind": "top-k", "keep": 4}, {"kind": "scaled-sign"}]},
-        {"problem": {"kind": "linear-regression", "dimension": 1000}},
-    ],
-)
-def test_accepts_honest_replies_exactly(changes: dict[str, Any]) -> None:
-    prepared = small(**changes)
-    inbox, plan, _ = open_inbox(prepared)
-
-    for stream in ((3,), (4, 0), (1, 2)):
-        assert inbox.receive(stream, reply_of(prepared, plan, stream)) == []
-
-    sent = payloads_for(prepared, plan)
-    assert sorted(inbox.replies.accepted) == list(range(5))
-    for device, accepted in inbox.replies.accepted.items():
-        assert dense(accepted).tobytes() == dense(sent[device]).tobytes()
-    assert inbox.replies.rejected == {}
-    assert inbox.replies.stray == []
 
 
 def test_lists_missing_devices() -> None:
@@ -99,7 +72,7 @@ class TestUncompressedVectors:
         problem={"kind": "quadratic", "dimension": 1000},
     )
     MARINA = small(estimator={"kind": "byz-vr-marina", "probability": 0.5})
-    UNCOMPRESSED, COMPRESSED = Dense(np.ones(6, np.float32)), GOOD
+    UNCOMPRESSED, COMPRESSED = dense_payload(np.ones(6, np.float32)), GOOD
 
     def rejection_of(self, prepared: Prepared, plan: RoundPlan, payload: Payload) -> str | None:
         """The reason why the payload is rejected; None if it is accepted."""
@@ -119,11 +92,11 @@ class TestUncompressedVectors:
         )
 
         if next_round:
-            assert uncompressed == "dense float32, 6 values: must be sparse float32, 4 values"
+            assert uncompressed == "24 bytes of values: must be 16"
             assert compressed is None
         else:
             assert uncompressed is None
-            assert compressed == "sparse float32, 4 values: must be dense float32, 6 values"
+            assert compressed == "16 bytes of values: must be 24"
 
     @pytest.mark.parametrize("full", [False, True])
     @pytest.mark.parametrize("next_round", [0, 7])
@@ -138,9 +111,9 @@ class TestUncompressedVectors:
 
         if full:
             assert uncompressed is None
-            assert compressed == "sparse float32, 4 values: must be dense float32, 6 values"
+            assert compressed == "16 bytes of values: must be 24"
         else:
-            assert uncompressed == "dense float32, 6 values: must be sparse float32, 4 values"
+            assert uncompressed == "24 bytes of values: must be 16"
             assert compressed is None
 
     @pytest.mark.parametrize("estimator", [{"kind": "ef21"}, {"kind": "plain", "biased": True}])
@@ -154,18 +127,18 @@ class TestUncompressedVectors:
     def test_are_too_large_in_other_rounds(self) -> None:
         large = self.LARGE
         plan = replace(first_plan(large), full_round=False)
-        uncompressed = Dense(np.ones(1000, np.float32))
+        uncompressed = dense_payload(np.ones(1000, np.float32))
 
         _, rejection = reject(
             Inbox(Replies(large, plan), ByteCount(5)), (3,), reply_to(plan, [uncompressed])
         )
 
-        bound = plan_bound(large, plan, [3])
+        bound = plan_bound(Replies(large, plan), [3])
         assert rejection.status == Status.RESOURCE_EXHAUSTED
         assert rejection.reason.endswith(f"must be at most {bound}")
 
     def test_are_accepted_in_full_rounds(self) -> None:
-        plan, uncompressed = first_plan(self.LARGE), Dense(np.ones(1000, np.float32))
+        plan, uncompressed = first_plan(self.LARGE), dense_payload(np.ones(1000, np.float32))
         inbox = Inbox(Replies(self.LARGE, plan), ByteCount(5))
 
         assert plan.full_round
@@ -175,14 +148,14 @@ class TestUncompressedVectors:
         wide = small("compressor.values=float64", estimator={"kind": "ef21", "start": "warm"})
         plan = first_plan(wide)
 
-        assert self.rejection_of(wide, plan, Dense(np.ones(6))) is None
+        assert self.rejection_of(wide, plan, dense_payload(np.ones(6))) is None
         assert self.rejection_of(wide, plan, self.UNCOMPRESSED) is not None
 
     def test_are_not_masked(self) -> None:
         changes = {"estimator": {"kind": "byz-vr-marina", "probability": 0.5}}
         prepared = small("compressor.index=common", **changes)
         plan = first_plan(prepared)
-        masked = Masked(6, np.array([0, 2, 3, 5]), np.ones(4, np.float32))
+        masked = dense_payload(np.ones(4, np.float32))
 
         assert plan.full_round
         assert self.rejection_of(prepared, plan, self.UNCOMPRESSED) is None
@@ -201,117 +174,25 @@ class TestUncompressedVectors:
         assert inbox.receive((4, 1), data) == []
 
 
-class TestRepliesReceivedTogether:
-    WIDE = small("compressor.keep=0.1", problem={"kind": "linear-regression", "dimension": 1000})
-    DENSE = small(
-        compressor={"kind": "identity"}, problem={"kind": "linear-regression", "dimension": 1000}
-    )
-    BAD: ClassVar[list[Payload]] = [
-        Sparse(1000, np.arange(100), np.full(100, np.nan, np.float32)),
-        Sparse(1000, np.arange(901, 1001), np.ones(100, np.float32)),
-        Sparse(999, np.arange(100), np.ones(100, np.float32)),
-        Sparse(1000, np.arange(99), np.ones(99, np.float32)),
-        Dense(np.ones(1000, np.float32)),
-    ]
+def test_loses_only_one_reply_by_an_error_of_the_compressor() -> None:
+    inbox, plan, _ = open_inbox(small())
+    inbox.replies.compressors[4] = Mock(read=Mock(side_effect=KeyError(7)), max_bytes=lambda _: 17)
 
-    @pytest.mark.parametrize("streams", [[(3,), (1,), (0,), (2,), (4,)], [(3, 1, 0), (4, 2)]])
-    @pytest.mark.parametrize("bad", [None, *BAD], ids=repr)
-    @pytest.mark.parametrize("prepared", [WIDE, DENSE], ids=["sparse", "dense"])
-    def test_have_the_result_of_one_after_the_other(
-        self, prepared: Prepared, bad: Payload | None, streams: Sequence[Stream]
-    ) -> None:
-        single, plan, counted_single = open_inbox(prepared)
-        together, _, counted_together = open_inbox(prepared)
-        payloads = [*payloads_for(prepared, plan)]
-        payloads[1] = bad or payloads[1]
-        messages = {s: reply_to(plan, [payloads[device] for device in s]) for s in streams}
+    rejected, rejection = reject(inbox, (4, 2), reply_to(plan, [GOOD, GOOD]))
 
-        one_by_one = {stream: single.receive(stream, data) for stream, data in messages.items()}
+    assert rejected.reason.startswith("an error of the server: KeyError: 7")
+    assert rejection.status == Status.INTERNAL
+    assert (inbox.replies.accepted, list(inbox.replies.rejected)) == ([2], [4])
 
-        assert together.receive_all(messages) == one_by_one
-        assert together.replies.rejected.keys() == single.replies.rejected.keys()
-        assert (1 in together.replies.rejected) == (bad is not None)
-        assert counted_together.to_table() == counted_single.to_table()
-        for device, payload in single.replies.accepted.items():
-            assert dense(together.replies.accepted[device]).tobytes() == dense(payload).tobytes()
 
-    def test_may_be_counted_later(self) -> None:
-        inbox, plan, counted = open_inbox(self.WIDE)
-        uncounted: list[Callable[[ByteCount], object]] = []
-        later = Inbox(Replies(self.WIDE, plan), ByteCount(5), uncounted)
-        payloads = payloads_for(self.WIDE, plan)
-        messages: dict[Stream, bytes] = {(i,): reply_to(plan, [payloads[i]]) for i in range(5)}
-        count = ByteCount(5)
+def test_takes_the_reply_of_a_device_that_takes_no_part_as_stray() -> None:
+    plan = replace(first_plan(small()), participants=(0, 2, 3, 4))
+    inbox = Inbox(Replies(small(), plan), ByteCount(5))
 
-        for each in (inbox, later):
-            each.receive_all(messages)
-        for add_bytes in uncounted:
-            add_bytes(count)
+    reject(inbox, (1, 2), reply_to(plan, [GOOD, GOOD]))
 
-        assert count.to_table() == counted.to_table()
-
-    def test_cannot_change_the_indices_of_others(self) -> None:
-        # Device 0 sends the Rice code of two vectors, device 4 none.
-        prepared = small("compressor.keep=2", problem={"kind": "quadratic", "dimension": 100})
-        inbox, plan, _ = open_inbox(prepared)
-        honest = Sparse(100, np.array([1, 3]), np.ones(2, np.float32), "rice")
-        messages: dict[Stream, bytes] = {(i,): reply_to(plan, [honest]) for i in range(5)}
-        low = 2 * rice_parameter(100, 2)  # bits; then four numbers in unary
-        for device, code in ((0, 0b1111 << low), (4, 0)):
-            request = pb.TrainRequest.FromString(messages[device,])
-            request.reply.parts[0].sparse.rice = code.to_bytes(2, "little")
-            messages[device,] = request.SerializeToString()
-
-        rejected = inbox.receive_all(messages)
-
-        assert [stream for stream, reasons in rejected.items() if reasons] == [(0,), (4,)]
-        for device in (1, 2, 3):
-            assert dense(inbox.replies.accepted[device]).nonzero()[0].tolist() == [1, 3]
-
-    @pytest.mark.parametrize("streams", [[(3,), (1,), (0,), (2,), (4,)], [(3, 1, 0), (4, 2)]])
-    def test_survive_an_unexpected_error_in_another(
-        self, streams: Sequence[Stream], monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        # As a compressor from a Python file may do.
-        def check_payload(compressor: RandomSparsification, payload: Payload, width: int) -> None:
-            assert isinstance(payload, Sparse), "dense"
-
-        monkeypatch.setattr(RandomSparsification, "check_payload", check_payload)
-        inbox, plan, _ = open_inbox(small())
-        payloads = {device: GOOD for device in range(4)} | {4: Dense(np.ones(6, np.float32))}
-        messages = {s: reply_to(plan, [payloads[device] for device in s]) for s in streams}
-
-        rejected = inbox.receive_all(messages)
-
-        ((rejection,),) = [reasons for reasons in rejected.values() if reasons]
-        assert rejection.device == 4
-        assert rejection.reason.startswith("an error of the server: AssertionError: dense")
-        assert pb.TrainResponse.FromString(rejection.answer).rejection.status == Status.INTERNAL
-        assert sorted(inbox.replies.accepted) == [0, 1, 2, 3]
-        assert list(inbox.replies.rejected) == [4]
-
-    @pytest.mark.parametrize("prepared", [WIDE, DENSE], ids=["sparse", "dense"])
-    def test_are_rejected_if_their_device_takes_no_part(self, prepared: Prepared) -> None:
-        plan = first_plan(prepared)
-        messages: dict[Stream, bytes] = {(i,): reply_of(prepared, plan, (i,)) for i in range(5)}
-        some = replace(plan, participants=(0, 2, 3, 4))
-        inbox = Inbox(Replies(prepared, some), ByteCount(5))
-
-        rejected = inbox.receive_all(messages)
-
-        assert [stream for stream, reasons in rejected.items() if reasons] == [(1,)]
-        assert sorted(inbox.replies.accepted) == [0, 2, 3, 4]
-
-    def test_reject_a_second_part_of_a_device(self) -> None:
-        inbox, plan, _ = open_inbox(self.WIDE)
-        payloads = payloads_for(self.WIDE, plan)
-        reply = pb.TrainRequest.FromString(reply_to(plan, [payloads[1], payloads[2]]))
-        reply.reply.parts[0].slot = 1
-
-        (rejected,) = inbox.receive((3, 1), reply.SerializeToString())
-
-        assert rejected.reason == "a second reply of device 1: the first one is kept"
-        assert dense(inbox.replies.accepted[1]).tobytes() == dense(payloads[1]).tobytes()
+    assert inbox.replies.stray == [(1, "a reply of device 1: it does not take part in round 0")]
+    assert inbox.replies.accepted == [2]
 
 
 class TestSimulatedReplies:
@@ -320,17 +201,10 @@ class TestSimulatedReplies:
         problem={"kind": "quadratic", "dimension": 140_000}, compressor={"kind": "identity"}
     )
     STREAMS = ((3,), (1,), (0,), (2,), (4,))
-    COMPRESSORS: tuple[dict[str, Any], ...] = (
-        *({"kind": "random-sparsification", "keep": 4, "index": i} for i in ("common", "seeded")),
-        {"kind": "random-sparsification", "keep": 4, "index": "gaps", "values": "float64"},
-        {"kind": "top-k", "keep": 2},
-        {"kind": "qsgd", "levels": 3},
-        {"kind": "identity"},
-    )
 
     def result(self, inbox: Inbox, counted: ByteCount) -> object:
         replies = inbox.replies
-        accepted = {i: dense(payload).tobytes() for i, payload in replies.accepted.items()}
+        accepted = {i: row.tobytes() for i, row in accepted_vectors(replies).items()}
         return accepted, replies.rejected, counted.to_table()
 
     def assert_same_result(
@@ -345,39 +219,9 @@ class TestSimulatedReplies:
             if any(payload is not None for payload in own):
                 for message in chunked_reply_to(plan, own):
                     sent.receive(stream, message)
-        simulated.receive_simulated(streams, plan.assignment_for(range(5)), payloads)
+        simulated.receive_simulated(streams, payloads)
 
         assert self.result(simulated, counted_simulated) == self.result(sent, counted_sent)
-
-    @pytest.mark.parametrize("streams", [STREAMS, [(3, 1, 0), (4, 2)]])
-    @pytest.mark.parametrize("compressor", COMPRESSORS, ids=name_of)
-    def test_have_the_result_of_their_messages(
-        self, compressor: dict[str, Any], streams: Sequence[Stream]
-    ) -> None:
-        prepared = small(compressor=compressor)
-        payloads = payloads_for(prepared, first_plan(prepared))
-
-        self.assert_same_result(prepared, streams, payloads)
-
-    @pytest.mark.parametrize("streams", [STREAMS, [(3, 1, 0), (4, 2)]])
-    @pytest.mark.parametrize("value", [1, np.inf])
-    @pytest.mark.parametrize("codec", [None, "auto", "gaps", "rice", "bitmap"])
-    def test_in_rows_have_the_result_of_their_messages(
-        self, codec: IndexCodec | None, value: float, streams: Sequence[Stream]
-    ) -> None:
-        rng = np.random.default_rng(0)
-        compressor: dict[str, Any] = {"kind": "identity"}
-        indices, values = None, rng.normal(size=(5, 500))
-        if codec is not None:
-            compressor = {"kind": "random-sparsification", "keep": 40, "index": codec}
-            indices = np.sort(rng.permuted(np.tile(np.arange(500), (5, 1)), axis=1)[:, :40])
-            values = values[:, :40].astype(np.float32)
-        values[3, 7] = value
-        prepared = small(problem={"kind": "quadratic", "dimension": 500}, compressor=compressor)
-
-        payloads = PayloadRows(500, values, indices, codec or "auto")
-
-        self.assert_same_result(prepared, streams, payloads)
 
     @pytest.mark.parametrize("streams", [STREAMS, [(3, 1), (0, 2, 4)], [(3, 1, 0, 2, 4)]])
     @pytest.mark.parametrize("value", [0, np.nan])
@@ -386,34 +230,28 @@ class TestSimulatedReplies:
     ) -> None:
         vectors = np.random.default_rng(0).normal(size=(5, 140_000))
         vectors[3, 7] = value
-        payloads = [None if i == 1 else Dense(vector) for i, vector in enumerate(vectors)]
+        payloads = [None if i == 1 else dense_payload(vector) for i, vector in enumerate(vectors)]
 
         self.assert_same_result(self.LONG, streams, payloads)
 
     @pytest.mark.parametrize(
         "payload",
         [
-            Dense(np.ones(6)),
-            Dense(np.ones(7, np.float32)),
-            Sparse(7, np.arange(4), np.ones(4, np.float32)),
-            Sparse(6, np.arange(4), np.ones(3, np.float32)),
-            Sparse(6, np.arange(3, 7), np.ones(4, np.float32)),
-            Sparse(6, np.array([1, 2, 2, 3]), np.ones(4, np.float32)),
-            Sparse(6, np.arange(0), np.ones(0, np.float32)),
-            Sparse(6, np.arange(4), np.array([1, np.inf, 1, 1], np.float32)),
-            Masked(6, np.arange(4), np.ones(4, np.float32)),
+            dense_payload(np.ones(6)),
+            dense_payload(np.ones(10)),  # more than a payload has, and then more than a message has
+            dense_payload(np.ones(700, np.float32)),
+            sparse_payload(6, np.arange(4), np.ones(3, np.float32)),
+            sparse_payload(6, np.arange(3, 7), np.ones(4, np.float32)),
+            sparse_payload(6, np.array([1, 2, 2, 3]), np.ones(4, np.float32)),
+            sparse_payload(6, np.arange(0), np.ones(0, np.float32)),
+            sparse_payload(6, np.arange(4), np.array([1, np.inf, 1, 1], np.float32)),
+            dense_payload(np.ones(4, np.float32)),
         ],
         ids=repr,
     )
     def test_are_rejected_like_their_messages(self, payload: Payload) -> None:
         for streams in ([(2,), (3,)], [(2, 3)]):
             self.assert_same_result(small(), streams, [None, None, GOOD, payload, None])
-
-    def test_have_the_coordinates_that_the_server_chose(self) -> None:
-        prepared = small("compressor.index=common")
-        others = Masked(6, np.arange(4), np.ones(4, np.float32))
-
-        self.assert_same_result(prepared, [(3,)], [None, None, None, others, None])
 
 
 class TestCountedBytes:

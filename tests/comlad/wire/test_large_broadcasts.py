@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reply_samples import sample_welcome
+from reply_samples import messages_to, round_to, sample_welcome
 from samples import fresh_rng
 
 from comlad.errors import MessageError
@@ -13,12 +13,7 @@ from comlad.experiment import Downlink
 from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    MAX_MESSAGE_BYTES,
-    Broadcast,
-    RoundDecoder,
-    parse_response,
-)
+from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, RoundDecoder, parse_response
 from comlad.wire._chunks import Download
 from comlad.wire._pieces import chunk_size
 
@@ -35,7 +30,7 @@ def plan_of(number: int = 7, dimension: int = Q, **fields: Any) -> RoundPlan:
 def sent(
     plan: RoundPlan, devices: tuple[int, ...] = (3, 1), downlink: Downlink | None = None
 ) -> list[bytes]:
-    return [message for message, _ in Broadcast(plan, downlink or Downlink()).messages(devices)]
+    return [message for message, _ in messages_to(Broadcast(plan, downlink or Downlink()), devices)]
 
 
 def chunk_of(message: bytes) -> pb.Chunk:
@@ -102,7 +97,7 @@ def test_sends_float32_in_one_message() -> None:
 
 @pytest.mark.parametrize("dimension", [10, Q])
 def test_marks_the_last_message(dimension: int) -> None:
-    *first, last = Broadcast(plan_of(dimension=dimension), Downlink()).messages((3,))
+    *first, last = messages_to(Broadcast(plan_of(dimension=dimension), Downlink()), (3,))
 
     assert not any(is_last for _, is_last in first)
     assert last[1]
@@ -113,7 +108,7 @@ def test_does_not_copy_the_model() -> None:
     tracemalloc.start()
     try:
         broadcast = Broadcast(plan, Downlink())
-        streams = [broadcast.messages((device,)) for device in range(3)]
+        streams = [messages_to(broadcast, (device,)) for device in range(3)]
         for messages in zip(*streams, strict=True):
             del messages
         peak = tracemalloc.get_traced_memory()[1]
@@ -131,7 +126,7 @@ class TestCountedBytes:
     ) -> None:
         plan, all_bytes = plan_of(**change), ByteCount(N)
 
-        Broadcast(plan, Downlink()).count_bytes(all_bytes, [devices])
+        Broadcast(plan, Downlink()).count_simulated([devices], [], all_bytes)
 
         assert all_bytes.total(DOWN, Layer.MESSAGE) == sum(map(len, sent(plan, devices)))
         keys = 16 * len(devices) if change else 0
@@ -146,7 +141,7 @@ class TestCountedBytes:
             ByteCount(N),
         )
         now, then = ByteCount(N), ByteCount(N)
-        broadcast.count_bytes(all_bytes, [devices])
+        broadcast.count_simulated([devices], [], all_bytes)
         byte_counts = iter([now, now])
 
         for number, (message, _) in enumerate(
@@ -191,14 +186,6 @@ class TestDownload:
         ):
             downloaded([first, *rest])
 
-    def test_rejects_a_changed_round(self) -> None:
-        first, second, *rest = sent(plan_of())
-        changed = pb.TrainResponse.FromString(second)
-        changed.chunk.data = b"x" + changed.chunk.data[1:]
-
-        with pytest.raises(MessageError, match="chunks with digest"):
-            downloaded([first, changed.SerializeToString(), *rest])
-
 
 @pytest.mark.parametrize("devices", [1, 2, N])
 def test_bounds_the_size_of_rounds(devices: int) -> None:
@@ -207,5 +194,5 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
     own = RoundPlan(0, 2**32 - 1, plan.model, None, plan.tasks, subsets, bytes(16), plan.mask_keys)
 
     for each in (plan, own):
-        size = len(Broadcast(each, Downlink()).message(range(devices)))
+        size = len(round_to(Broadcast(each, Downlink()), range(devices)))
         assert size <= RoundDecoder(sample_welcome(N, 10, devices)).max_bytes

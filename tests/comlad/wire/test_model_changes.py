@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from reply_samples import sample_welcome
+from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.errors import MessageError
@@ -30,7 +30,7 @@ def decoded(data: bytes, dimension: int, base: RoundPlan | None = None) -> Assig
     """The assignment that devices 4 and 1 decode from a message."""
     decoder = RoundDecoder(sample_welcome(5, dimension, 2))
     if base is not None:
-        decoder.decode(Broadcast(base, Downlink()).message([4, 1]))
+        decoder.decode(round_to(Broadcast(base, Downlink()), [4, 1]))
     assignment = decoder.decode(data)
     assert isinstance(assignment, Assignment)
     return assignment
@@ -65,10 +65,10 @@ def test_decodes_a_changed_model_exactly(places: list[int], floats: Floats, valu
     downlink = Downlink(floats, delta=True)
     broadcast = Broadcast(plan_with(after, 2), downlink, plan_with(before, 1))
 
-    data = broadcast.message([4, 1], last_sent=1)
+    data = round_to(broadcast, [4, 1], last_sent=1)
 
     assert decoded(data, 200, plan_with(before, 1)).model.tobytes() == after.tobytes()
-    assert len(data) <= len(broadcast.message([4, 1]))
+    assert len(data) <= len(round_to(broadcast, [4, 1]))
 
 
 def test_sends_a_zero_that_changed_its_sign() -> None:
@@ -76,7 +76,7 @@ def test_sends_a_zero_that_changed_its_sign() -> None:
     after[3] = -0.0
     broadcast = Broadcast(plan_with(after, 2), DELTA, plan_with(before, 1))
 
-    model = decoded(broadcast.message([4, 1], last_sent=1), 1000, plan_with(before, 1)).model
+    model = decoded(round_to(broadcast, [4, 1], last_sent=1), 1000, plan_with(before, 1)).model
 
     assert np.signbit(model).sum() == 1
 
@@ -85,7 +85,7 @@ def test_sends_a_zero_that_changed_its_sign() -> None:
 def test_sends_the_full_model_to_streams_with_another_one(last_sent: int | None) -> None:
     broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
 
-    data = broadcast.message([4, 1], last_sent)
+    data = round_to(broadcast, [4, 1], last_sent)
 
     assert kind_of(data) == "model_float64"
     assert decoded(data, 1000).model.tobytes() == AFTER.tobytes()
@@ -104,15 +104,15 @@ def test_sends_the_full_model_if_a_change_is_not_shorter(
 ) -> None:
     broadcast = Broadcast(plan_with(model, 2), downlink, base)
 
-    assert kind_of(broadcast.message([4, 1], last_sent=1)) == "model_float64"
+    assert kind_of(round_to(broadcast, [4, 1], last_sent=1)) == "model_float64"
 
 
 def test_sends_float32_in_half_the_bytes() -> None:
     wide = Broadcast(plan_with(BEFORE, 1), Downlink())
     narrow = Broadcast(plan_with(BEFORE, 1), Downlink("float32"))
 
-    assert len(wide.message([4, 1])) - len(narrow.message([4, 1])) == 4000
-    assert decoded(narrow.message([4, 1]), 1000).model.tobytes() == BEFORE.tobytes()
+    assert len(round_to(wide, [4, 1])) - len(round_to(narrow, [4, 1])) == 4000
+    assert decoded(round_to(narrow, [4, 1]), 1000).model.tobytes() == BEFORE.tobytes()
 
 
 @pytest.mark.parametrize("last_sent", [None, 1])
@@ -120,13 +120,13 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
     broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
     counted = ByteCount(5)
 
-    broadcast.count_bytes(counted, [(4, 1)], last_sent)
+    broadcast.count_simulated([(4, 1)], [(4, 1)] if last_sent else [], counted)
 
-    data = broadcast.message((4, 1), last_sent)
+    data = round_to(broadcast, (4, 1), last_sent)
     assert counted.total(Direction.DOWN, Layer.MESSAGE) == len(data)
     # Four changes of 8 bytes and their indices, or the full model; and 5 bytes of p.
-    changed = pb.TrainResponse.FromString(data).round.model_change.changed
-    where = len(changed.gaps) + len(changed.rice)
+    changed = pb.TrainResponse.FromString(data).round.model_change
+    where = len(changed.indices)
     payload = 4 * 8 + where if last_sent else 8000
     assert counted.total(Direction.DOWN, Layer.PAYLOAD) == payload + 5
     assert where == 0 or 4 <= where <= 6
@@ -135,7 +135,7 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
 class TestRejects:
     def rejection_of(self, change: Any, base: RoundPlan | None = None) -> str:
         broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
-        response = pb.TrainResponse.FromString(broadcast.message([4, 1], last_sent=1))
+        response = pb.TrainResponse.FromString(round_to(broadcast, [4, 1], last_sent=1))
         change(response.round)
         with pytest.raises(MessageError) as caught:
             decoded(response.SerializeToString(), 1000, base)
@@ -146,12 +146,19 @@ class TestRejects:
             message = self.rejection_of(lambda round: None, base)
             assert message == "a change of the model of plan 1: must be of the plan received before"
 
-    def test_a_change_past_the_end(self) -> None:
+    @pytest.mark.parametrize(
+        ("size", "reason"),
+        [
+            (31, "must be at most 1000 whole"),
+            (8008, "must be at most 1000 whole"),
+            (40, "must be 5"),
+        ],
+    )
+    def test_a_change_with_another_number_of_values(self, size: int, reason: str) -> None:
         def change(round: pb.Round) -> None:
-            round.model_change.changed.dimension = 4
+            round.model_change.float64 = bytes(size)
 
-        message = self.rejection_of(change, plan_with(BEFORE, 1))
-        assert message == "a vector of dimension 4: must be 1000"
+        assert reason in self.rejection_of(change, plan_with(BEFORE, 1))
 
     @pytest.mark.parametrize("size", [0, 3996, 8000])
     def test_a_float32_model_of_another_length(self, size: int) -> None:

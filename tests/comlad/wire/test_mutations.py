@@ -3,7 +3,6 @@
 import hashlib
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -34,9 +33,6 @@ from comlad.wire import (
 )
 
 PREPARED = small()
-VECTORS = pb.DevicePart.DESCRIPTOR.oneofs_by_name["vector"].fields
-VALUES = pb.DevicePart().dense.DESCRIPTOR.oneofs_by_name["values"].fields
-FIELDS = [(vector.name, values.name) for vector in VECTORS for values in VALUES]
 
 
 @pytest.fixture(scope="module")
@@ -72,28 +68,18 @@ def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
 
     inbox.receive(stream, data)
 
-    assert inbox.replies.accepted == {}
+    assert inbox.replies.accepted == []
     assert counted.total(Direction.UP, Layer.MESSAGE) == len(data)
 
 
-@settings(repeatable, max_examples=150)
-@given(field=st.sampled_from(FIELDS), data=st.binary(max_size=40), at=st.integers(0, 2**20))
-def test_survives_random_bytes_as_values(
-    servers: dict[str, Server], field: tuple[str, str], data: bytes, at: int
-) -> None:
-    names, (form, kind) = list(servers), field
-    server, part = servers[names[at % len(names)]], pb.DevicePart()
-    vector = getattr(part, form)
-    if isinstance(getattr(vector, kind), bytes):
-        setattr(vector, kind, data)
-    else:
-        with suppress(DecodeError):  # fields before the error stay
-            getattr(vector, kind).MergeFromString(data)
-        getattr(vector, kind).SetInParent()
-    request = pb.TrainRequest.FromString(server.honest[0][0])
-    request.reply.parts[0].MergeFrom(part)
+def test_survives_random_values_of_the_right_length(servers: dict[str, Server]) -> None:
+    rng = random.Random(0)
+    for server in [*servers.values()] * 10:
+        request = pb.TrainRequest.FromString(server.honest[0][0])
+        part = request.reply.parts[0]
+        part.values = rng.randbytes(len(part.values))
 
-    assert server.take([request.SerializeToString()], random.Random(at))
+        assert server.take([request.SerializeToString()], rng)
 
 
 def join(data: bytes) -> None:

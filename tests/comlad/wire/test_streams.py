@@ -2,9 +2,18 @@
 
 import numpy as np
 from reply_samples import reply_to
-from samples import GOOD, dense, open_inbox, payloads_for, reject, small
+from samples import (
+    GOOD,
+    accepted_vectors,
+    dense,
+    dense_payload,
+    open_inbox,
+    payloads_for,
+    reject,
+    small,
+    sparse_payload,
+)
 
-from comlad.compression import Dense, Sparse
 from comlad.errors import Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import reply_bound
@@ -13,7 +22,7 @@ EXISTS, TOO_LARGE = Status.ALREADY_EXISTS, Status.RESOURCE_EXHAUSTED
 
 
 class TestASecondReply:
-    OTHER = Sparse(6, np.arange(4), np.full(4, 9, np.float32))
+    OTHER = sparse_payload(6, np.arange(4), np.full(4, 9, np.float32))
 
     def test_is_rejected(self) -> None:
         inbox, plan, _ = open_inbox(small())
@@ -24,7 +33,7 @@ class TestASecondReply:
         assert rejected.reason == "a second reply of device 2: the first one is kept"
         assert rejection.status == EXISTS
         assert inbox.replies.stray == [(2, rejected.reason)]
-        assert dense(inbox.replies.accepted[2]).tobytes() == dense(GOOD).tobytes()
+        assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
 
     def test_is_rejected_in_the_same_message(self) -> None:
         inbox, plan, _ = open_inbox(small())
@@ -34,13 +43,13 @@ class TestASecondReply:
         _, rejection = reject(inbox, (2,), request.SerializeToString())
 
         assert rejection.status == EXISTS
-        assert dense(inbox.replies.accepted[2]).tobytes() == dense(GOOD).tobytes()
+        assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
 
 
 class TestASharedStream:
     def test_loses_only_the_invalid_parts_of_a_reply(self) -> None:
         inbox, plan, _ = open_inbox(small())
-        bad = Sparse(6, GOOD.indices, np.full(4, np.nan, np.float32))
+        bad = sparse_payload(6, GOOD.indices, np.full(4, np.nan, np.float32))
 
         rejected, rejection = reject(inbox, (4, 1, 3), reply_to(plan, [GOOD, bad, GOOD]))
 
@@ -67,7 +76,7 @@ class TestASharedStream:
     def test_may_send_more_bytes_than_a_single_device(self) -> None:
         prepared = small()
         inbox, plan, _ = open_inbox(prepared)
-        data = reply_to(plan, payloads_for(prepared, plan))
+        data = reply_to(plan, payloads_for(prepared, plan) * 2)
         assert reply_bound(prepared, 1) < len(data)
 
         _, rejection = reject(inbox, (2,), data)
@@ -103,7 +112,9 @@ class TestAFlood:
     def test_is_not_one_rejection_for_each_device(self) -> None:
         inbox, plan, _ = open_inbox(small("devices.count=100", "devices.byzantine=0"))
 
-        rejections = inbox.receive(tuple(range(100)), reply_to(plan, [Dense(np.zeros(2))] * 100))
+        rejections = inbox.receive(
+            tuple(range(100)), reply_to(plan, [dense_payload(np.zeros(2))] * 100)
+        )
 
         assert len(rejections) == 100
         assert not inbox.is_flooding(tuple(range(100)))

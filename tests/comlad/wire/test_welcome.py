@@ -16,13 +16,7 @@ from comlad.experiment import Local, Prepared
 from comlad.problems import FiniteSumObjective, LinearRegression, LogisticRegression
 from comlad.rng import device_key
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    Welcome,
-    decode_dataset,
-    decode_welcome,
-    encode_dataset,
-    encode_welcome,
-)
+from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, encode_welcome
 
 
 def message(prepared: Prepared, devices: tuple[int, ...]) -> pb.Welcome:
@@ -168,7 +162,8 @@ def test_leads_to_the_same_messages_as_a_simulation(changes: dict[str, Any]) -> 
     assert welcome.compressor == prepared.experiment.compressor
     for device, payload in zip(devices, payloads, strict=True):
         assert payload is not None
-        assert dense(payload).tobytes() == dense(here[device]).tobytes()
+        assert payload.value_bytes == here[device].value_bytes
+        assert payload.index_bytes == here[device].index_bytes
 
 
 def test_gives_a_group_with_an_attack() -> None:

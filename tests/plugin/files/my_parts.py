@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.aggregation import Context, Median, NearestNeighborMixing
 from comlad.attacks import View
 from comlad.coding import Cyclic
-from comlad.compression import Qsgd, TopK
+from comlad.compression import TopK
 from comlad.config import loaded_function
 from comlad.estimators import Plain
 from comlad.problems import Arrays, Data, LinearRegression
@@ -55,10 +55,6 @@ class MyEstimator(Plain):
 
 class MySparsifier(TopK):
     """The largest coordinates."""
-
-
-class MyQuantizer(Qsgd):
-    """Their values in few bits."""
 
 
 class MyMixing(NearestNeighborMixing):

@@ -1,0 +1,79 @@
+"""Encode the replies of device processes, and bound their size."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count
+
+from comlad.compression import Buffer, Payload
+from comlad.experiment import Prepared
+from comlad.rounds import Assignment, Replies, RoundPlan
+from comlad.runs import MessagePart
+from comlad.v1 import training_pb2 as pb
+from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_message
+
+# An upper bound for tags, lengths, round, plan and slot around a payload.
+_FRAMING = 64
+# gRPC accepts at least this size, so that `Inbox` can reject a message that is a little too large
+# with a reason.
+_MIN_TRANSPORT_BOUND = 2**16
+
+
+def reply_messages(assignment: Assignment, payloads: Iterable[Payload | None]) -> Iterator[bytes]:
+    """The messages of a reply: one, or its chunks if it is too large for one.
+
+    Args:
+        assignment: The assignment to which it replies.
+        payloads: Of the devices that take part; None for one that sends no reply. They must not all
+            be None.
+    """
+    slots = count() if assignment.slots is None else assignment.slots
+    pieces = encode_reply(assignment, zip(slots, payloads, strict=False))
+    return map(b"".join, split_message(pb.TrainRequest, assignment.plan_id, pieces))
+
+
+def encode_reply(
+    plan: Assignment | RoundPlan, payloads: Iterable[tuple[int, Payload | None]]
+) -> list[Buffer]:
+    """The TrainRequest with the payloads of these slots, in pieces.
+
+    The bytes are those that protobuf would write, after it copied each vector twice.
+    """
+    pieces: list[Buffer] = [pb.Reply(round=plan.round, plan_id=plan.plan_id).SerializeToString()]
+    for slot, payload in payloads:
+        if payload is None:
+            continue
+        values, indices = payload.value_bytes, payload.index_bytes
+        part: list[Buffer] = [pb.DevicePart(slot=slot).SerializeToString()]
+        if values:
+            part += field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values
+        if indices:
+            part += field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices
+        pieces += as_field(pb.Reply.PARTS_FIELD_NUMBER, part)
+    return as_field(pb.TrainRequest.REPLY_FIELD_NUMBER, pieces)
+
+
+def part_size(slot: int, values: int, indices: int) -> MessagePart:
+    """The size of a device's part of a reply, from the number of bytes of values and indices."""
+    # Each field has a tag of one byte, and a varint: the slot, or its length.
+    heads = sum([len(field_head(1, number)) for number in (slot, values, indices) if number])
+    return MessagePart(slot, values + indices, heads + values + indices)
+
+
+def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
+    """The largest size in bytes of a reply in this round, by the process of these devices."""
+    width, compressors = replies.prepared.width, replies.compressors
+    return sum([compressors[device].max_bytes(width) + _FRAMING for device in devices]) + _FRAMING
+
+
+def reply_bound(prepared: Prepared, devices: int) -> int:
+    """The largest size in bytes of a reply by a process with that many devices, in any round."""
+    return devices * (prepared.max_payload_bytes + _FRAMING) + _FRAMING
+
+
+def transport_bound(prepared: Prepared) -> int:
+    """The largest message in bytes that gRPC should accept from a device process.
+
+    It is the largest reply for all devices (a Join is shorter), since a message takes memory before
+    it can be checked.
+    """
+    largest = reply_bound(prepared, prepared.experiment.devices.count)
+    return min(max(largest, _MIN_TRANSPORT_BOUND), MAX_MESSAGE_BYTES)

@@ -1,0 +1,48 @@
+"""A compressor of a person's own is used, or refused before the run."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+from numpy.typing import NDArray
+from samples import dense_payload, small
+
+from comlad.compression import COMPRESSORS, Draws, Identity, Payload
+from comlad.errors import ConfigError
+from comlad.experiment import Prepared, prepare
+from comlad.session import simulate
+
+
+@dataclass(frozen=True)
+class Changed(Identity):
+    change: Any = None
+
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        changed: Payload = self.change(super().compress(vector, draws))
+        return changed
+
+
+def prepare_with(change: Callable[[Payload], Payload]) -> Prepared:
+    return prepare(replace(small().experiment, compressor=Changed(change=change)))
+
+
+def test_is_used_if_it_derives_from_identity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(COMPRESSORS.builtin, "changed", Changed)
+
+    *_, (state, _) = simulate(prepare_with(lambda payload: dense_payload(0 * payload.values)))
+
+    assert not state.model.any()
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"value_bytes": bytes(48)}, "read finds other numbers than its payload has"),
+        ({"value_bytes": bytes(47)}, "read finds 47 bytes of values: must be 48"),
+        ({"index_bytes": bytes(1)}, "wrote 49 bytes: must be at most max_bytes, 48"),
+    ],
+)
+def test_is_refused_if_its_bytes_are_wrong(fields: dict[str, Any], reason: str) -> None:
+    with pytest.raises(ConfigError, match=rf"^\[compressor\] Changed.*{reason}"):
+        prepare_with(lambda payload: replace(payload, **fields))
