@@ -3,9 +3,9 @@
 import ctypes
 from contextlib import suppress
 
-__all__ = ["keep_freed_memory", "keep_memory_of_dense_replies", "return_freed_memory"]
+__all__ = ["keep_freed_memory", "keep_memory_for", "return_freed_memory"]
 
-# The number of coordinates from which it matters what happens to freed arrays.
+# The number of coordinates from which freed arrays take much memory.
 _LARGE = 2**17
 
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
@@ -23,13 +23,14 @@ def keep_freed_memory() -> None:
     _set(_TOP_PAD, 2**26)
 
 
-def keep_memory_of_dense_replies(dimension: int, reply_bytes: int) -> None:
-    """Keep freed arrays if replies are large, unless they are compressed.
+def keep_memory_for(dimension: int, reply_bytes: int) -> bool:
+    """Keep freed arrays unless the model is large and replies are compressed; whether it does.
 
-    Beside compressed replies, freed vectors would take much memory.
+    Beside such replies, freed vectors would take much memory.
     """
-    if dimension >= _LARGE and reply_bytes >= 4 * dimension:
+    if keeps := dimension < _LARGE or reply_bytes >= 4 * dimension:
         keep_freed_memory()
+    return keeps
 
 
 def return_freed_memory(payload_bytes: int) -> None:

@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
-from comlad.memory import keep_memory_of_dense_replies
+from comlad.memory import keep_memory_for
 from comlad.runs import Attendance
 from comlad.session import Simulation
 from comlad_server.checkpoints import Checkpoint, Checkpoints
@@ -46,7 +46,7 @@ def run_inprocess(
         RoundError: The run diverged, or a round had too few replies. The results are written.
     """
     reply_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
-    keep_memory_of_dense_replies(prepared.width, reply_bytes)
+    keep_memory_for(prepared.width, reply_bytes)
     # The number of BLAS threads changes the last bits of products.
     with threadpool_limits(1):
         simulation = Simulation(

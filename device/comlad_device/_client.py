@@ -17,7 +17,7 @@ from comlad.config import write_ids
 from comlad.datasets import weights_by_samples
 from comlad.devices import DeviceGroup, DeviceStates, Secrets, StateHistory, device_messages
 from comlad.errors import MessageError
-from comlad.memory import keep_memory_of_dense_replies
+from comlad.memory import keep_memory_for
 from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb
@@ -167,7 +167,7 @@ class Client:
         self.devices = welcome.devices
         threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
         reply_bytes = welcome.compressor.max_bytes(welcome.dimension)
-        keep_memory_of_dense_replies(welcome.dimension, reply_bytes)
+        keep_memory_for(welcome.dimension, reply_bytes)
         if not self._own_data:
             self._own_data, self._held_out = read_own_data(
                 welcome, self.data, self.attack, reports=self.reports

@@ -20,14 +20,11 @@ from comlad.experiment import (
     read_experiment_file,
 )
 from comlad.logs import add_log_options, report_error, start_logging
-from comlad.memory import keep_freed_memory, return_freed_memory
+from comlad.memory import keep_memory_for, return_freed_memory
 
 __all__ = ["main"]
 
 logger = logging.getLogger(__name__)
-
-# The number of coordinates from which it matters what happens to freed arrays.
-_LARGE_MODEL = 2**17
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -84,11 +81,8 @@ def _set_memory(prepared: Prepared) -> None:
     """Choose between time and memory for freed arrays."""
     dimension = prepared.objective.dimension
     payload_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
-    # They take little memory beside the replies of a round, unless these are large and compressed.
-    if dimension >= _LARGE_MODEL and payload_bytes < 4 * dimension:
+    if not keep_memory_for(dimension, payload_bytes):
         return_freed_memory(payload_bytes)
-    else:
-        keep_freed_memory()
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -20,18 +20,13 @@ from comlad.config import invalid
 from comlad.cores import usable_cores
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
+from comlad.memory import keep_memory_for
 from comlad.session import Simulation
 from comlad_deploy.networks import Network, shaped_network
 from comlad_deploy.processes import process_count
 from comlad_deploy.run import run_prepared
 from comlad_deploy.study._file import Links
-from comlad_deploy.study._run_result import (
-    RunResult,
-    payload_bits,
-    read_run,
-    result_key,
-    result_of,
-)
+from comlad_deploy.study._run_result import RunResult, payload_bits, read_run, result_key, result_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +78,7 @@ def compute(job: Job) -> RunResult:
 
 
 def _simulate(prepared: Prepared) -> RunResult:
+    keep_memory_for(prepared.width, prepared.experiment.compressor.max_bytes(prepared.width))
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
         simulation = Simulation(prepared)
         session, records = simulation.session, []
