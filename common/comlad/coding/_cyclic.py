@@ -88,12 +88,13 @@ class Cyclic:
             for start in range(0, len(rows), count):
                 block = slice(start, start + count)
                 np.add.reduce(gradients.take(rows[block].T, axis=0), axis=0, out=coded[block])
+                coded[block] /= self.load
         else:
             for row, (first, second, *others) in zip(coded, rows, strict=True):
                 np.add(gradients[first], gradients[second], out=row)
                 for other in others:
                     np.add(row, gradients[other], out=row)
-        coded /= self.load
+                np.divide(row, self.load, out=row)  # while it is in the cache
         return coded
 
 

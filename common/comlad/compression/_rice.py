@@ -23,15 +23,18 @@ def encode_indices(indices: Indices, dimension: int) -> bytes:
     width = rice_parameter(dimension, count)
     if count <= _FEW:
         return _encode_few(indices.tolist(), width)
-    gaps = indices.copy()
-    gaps[1:] += ~indices[:-1]  # ~i is −i − 1
-    ones = np.add.accumulate(gaps >> width)
-    ones += np.arange(count * width, count * (width + 1))
-    bits = np.zeros(ones[-1] + 1, np.uint8)
-    bits[ones] = 1
+    gaps, low = indices - 1, count * width
+    gaps[0] += 1
+    gaps[1:] -= indices[:-1]
+    lowest = gaps.astype(np.uint8 if width <= 8 else np.uint32)
+    # In place, from the lengths of the unary numbers to where each ends.
+    gaps >>= width
+    gaps[1:] += 1
+    ends = np.add.accumulate(gaps, out=gaps)
+    bits = np.zeros(low + ends[-1] + 1, np.uint8)
+    bits[low:][ends] = 1
     for place in range(width):
-        bits[place : count * width : width] = gaps & 1
-        gaps >>= 1
+        bits[place:low:width] = lowest >> place & 1
     return pack_bits(bits)
 
 
@@ -67,12 +70,11 @@ def decode_indices(data: bytes, count: int, dimension: int) -> Indices:
         raise MessageError(f"{len(indices)} indices in a Rice code: must be {count}")
     if width:
         # Index j is j + g_0 + … + g_j, and its 1 is at j + the sum of their high bits.
-        step = (1 << width) - 1
-        indices <<= width
-        indices -= np.arange(0, count * step, step)
         numbers = bits[:low:width].astype(np.int64)
         for place in range(1, width):
             numbers |= np.left_shift(bits[place:low:width], place, dtype=np.int64)
+        numbers[1:] -= (1 << width) - 1  # the shift multiplies j, too
+        indices <<= width
         indices += np.add.accumulate(numbers, out=numbers)
     if count and indices[-1] >= dimension:
         raise MessageError(f"index {indices[-1]}: must be less than the dimension {dimension}")

@@ -6,7 +6,7 @@ the device, and the part that they share for the stream.
 """
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from enum import IntEnum
 from operator import add, itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -107,7 +107,7 @@ class ByteCount:
         streams: Sequence[_Stream],
         size: int,
         payload: int = 0,
-        parts: Iterable[MessagePart] = (),
+        parts: Sequence[MessagePart] = (),
     ) -> None:
         """Add a message on each of several streams, which have equally many devices.
 
@@ -118,24 +118,23 @@ class ByteCount:
             payload: The payload that the devices of a stream share.
             parts: The devices' own parts of the message.
         """
-        framing, counts = self._framing[direction], self._by_device[direction]
+        framing, counts = self._framing[direction], self._by_device[int(direction)]
         framing[0] += len(streams)
         framing[1] += len(streams) * -(-(size + _GRPC_PREFIX) // _MAX_FRAME)
+        # Views of the first two layers, which add a single number faster than arrays do.
+        payloads, sizes = counts[0].data, counts[1].data
         if len(streams[0]) == 1:  # all bytes are the device's
-            ids = np.array([i for (i,) in streams]) if len(streams) > 1 else streams[0][0]
-            for part in parts:
-                payload += part.payload_bytes
-            counts[Layer.PAYLOAD, ids] += payload
-            counts[Layer.MESSAGE, ids] += size
+            payload += sum([part.payload_bytes for part in parts])
+            for (device,) in streams:
+                payloads[device] += payload
+                sizes[device] += size
             return
-        slots, payloads, sizes = np.array([*parts], np.int64).reshape(-1, 3).T
         for stream in streams:
-            devices = np.array(stream)[slots]
-            np.add.at(counts[Layer.PAYLOAD], devices, payloads)  # a device may have several parts
-            np.add.at(counts[Layer.MESSAGE], devices, sizes)
-            shared = self._shared(stream)[direction]
-            shared[Layer.PAYLOAD] += payload
-            shared[Layer.MESSAGE] += size - sizes.sum()
+            for part in parts:
+                payloads[stream[part.slot]] += part.payload_bytes
+                sizes[stream[part.slot]] += part.bytes
+            self.add(direction, Layer.PAYLOAD, stream, payload)
+            self.add(direction, Layer.MESSAGE, stream, size - sum([part.bytes for part in parts]))
 
     def add_tcp(self, stream: _Stream, counts: tuple[int, int] | None) -> None:
         """Add the bytes up and down on a stream's connection.

@@ -22,6 +22,7 @@ CHUNK_BYTES = 2**18
 
 _Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 _LENGTH_DELIMITED = 2
+_VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the least numbers of 1 to 5 bytes
 
 
 def split_message(
@@ -72,7 +73,7 @@ def field_head(number: int, size: int) -> bytes:
 
 def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
     """The bytes of each number, from 0 to 2^35 − 1, as a varint."""
-    return np.searchsorted([0, 2**7, 2**14, 2**21, 2**28], np.asarray(numbers), side="right")
+    return _VARINT_STARTS.searchsorted(np.asarray(numbers), side="right")
 
 
 def total_size(pieces: Iterable[Buffer]) -> int:
