@@ -21,9 +21,8 @@ _TEXT = """\
 `--engine inprocess` and studies run server and devices in one process, with the same model, bit for
 bit, and the same byte counts as a cluster. The numpy programs
 ([numpy_lad.py](../bench/numpy_lad.py)) have the same arithmetic and nothing else. The second
-experiment is a curve of the LAD paper's Figure 4: there comlad neither encodes messages nor records
-rounds, as in `comlad reproduce`, and the numpy program computes the gradients of all devices in one
-matrix product."""
+experiment is a curve of the LAD paper's Figure 4: there comlad does not record rounds, and the
+numpy program computes the gradients of all devices in one matrix product."""
 
 # The curve LAD-CWTM-NNM with d = 20 of Figure 4.
 _COUNT, _BYZANTINE, _TRIM, _LOAD, _STEP = 100, 20, 10, 20, 1e-6
