@@ -96,6 +96,7 @@ class Stream:
 
     def close(self) -> None:
         """Drop unsent messages, after the stream has ended."""
+        self._next = self._current = None  # they have a model
         if self._writer is not None:
             self._writer.cancel()
         if self.tcp is not None:

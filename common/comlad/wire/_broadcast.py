@@ -17,7 +17,14 @@ from comlad.experiment import Downlink
 from comlad.rounds import MASK_KEY_BYTES, RoundPlan
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import as_field, chunk_size, split_message, total_size, varint_sizes
+from comlad.wire._pieces import (
+    MAX_MESSAGE_BYTES,
+    as_field,
+    chunk_size,
+    split_message,
+    total_size,
+    varint_sizes,
+)
 
 _Stream = tuple[int, ...]
 
@@ -72,10 +79,28 @@ class Broadcast:
                 chunk, since the next round may open before all are sent.
         """
         shared = self._change if last_sent == self._previous_id else self._full
-        messages = self._encode(shared, stream)
-        for number, (pieces, payload, parts) in enumerate(messages, 1):
+        for pieces, payload, parts in self._encode(shared, stream):
             byte_count().add_message(Direction.DOWN, [stream], total_size(pieces), payload, parts)
-            yield b"".join(pieces), number == len(messages)
+            yield b"".join(pieces), bool(parts)
+
+    def _encode(self, shared: _Encoded, stream: _Stream) -> Iterator[_Encoded]:
+        """The message for a stream, or its chunks, of which only the last one has `parts`."""
+        plan = self._plan
+        fields = [*shared.pieces, _encode_own(plan, stream)]
+        whole = as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
+        size = total_size(whole)
+        step = size if size <= MAX_MESSAGE_BYTES else chunk_size(len(plan.tasks))
+        parts = [
+            MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
+            for slot in plan.slots_for(stream) or range(len(stream))
+        ]
+        # Bytes count as if framing were sent first and the devices' own parts last: a broadcast
+        # that is broken off then never counts more payload than was sent.
+        payload_end = size - self._own_payload * len(parts)
+        for number, pieces in enumerate(split_message(pb.TrainResponse, self.plan_id, whole, step)):
+            start, end = number * step, (number + 1) * step
+            payload = min(end, payload_end) - max(start, payload_end - shared.payload)
+            yield _Encoded(pieces, max(payload, 0), parts if end >= size else ())
 
     def count_simulated(
         self, streams: Sequence[_Stream], with_previous: Sequence[_Stream], byte_count: ByteCount
@@ -90,26 +115,6 @@ class Broadcast:
                 for pieces, payload, parts in self._encode(shared, alike[0]):
                     size = total_size(pieces)
                     byte_count.add_message(Direction.DOWN, alike, size, payload, parts)
-
-    def _encode(self, shared: _Encoded, stream: _Stream) -> list[_Encoded]:
-        """The message with the shared part and a stream's own, or its chunks."""
-        plan = self._plan
-        fields = [*shared.pieces, _encode_own(plan, stream)]
-        whole = as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
-        chunks = split_message(pb.TrainResponse, self.plan_id, whole, chunk_size(len(plan.tasks)))
-        parts = [
-            MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
-            for slot in plan.slots_for(stream) or range(len(stream))
-        ]
-        # Bytes count as if framing were sent first and the devices' own parts last: a broadcast
-        # that is broken off then never counts more payload than was sent.
-        messages, left, room = list[_Encoded](), shared.payload, -self._own_payload * len(parts)
-        for pieces in reversed(list(chunks)):
-            room += total_size(pieces)
-            payload = min(left, max(room, 0))
-            messages.append(_Encoded(pieces, payload, () if messages else parts))
-            left, room = left - payload, room - payload
-        return messages[::-1]
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:

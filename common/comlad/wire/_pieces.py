@@ -1,7 +1,7 @@
 """Serialised messages as lists of byte buffers ("pieces"), and their division into chunks.
 
-So the model and long dense vectors are sent without a copy: their protobuf fields are written by
-hand around a view of the array. A message of more than 4 MiB is sent in chunks.
+So the model and long vectors are copied only once, when a message is sent: their protobuf fields
+are written by hand around a view of the array. A message of more than 4 MiB is sent in chunks.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
