@@ -122,8 +122,8 @@ class Client:
             last_reply = time.monotonic()
             while True:
                 match decoder.decode(await stream.read()):
-                    case Assignment() as newest:
-                        pass
+                    case Assignment() as assignment:  # a Round: the model, and these devices' tasks
+                        newest = assignment
                     case pb.Checkpoints(rounds=rounds):
                         checkpoints = tuple(rounds)
                     case pb.Rejection(round=round, reason=reason):

@@ -28,8 +28,9 @@ def device_messages(
     """
     subsets, draws = _subsets(group, assignment), group.draws(assignment)
     estimator = group.estimator
-    # Unless devices share subsets, whose whole gradients are then computed once for all.
-    if group.computes_only_kept and 1 in subsets.shape:
+    # A shortcut for large models, unless devices share subsets and so their whole gradients.
+    devices, load = subsets.shape
+    if group.computes_only_kept and (devices == 1 or load == 1):
         return [
             _kept_only(group, assignment, i, own, draws[i]) for i, own in enumerate(subsets)
         ], states
@@ -37,20 +38,21 @@ def device_messages(
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
     updates = map(estimator.update, _gradients(group, assignment, batch, before), before)
     honest, updated = zip(*updates, strict=True)
-    messages, attack_states, simulated = apply_attack(group, assignment, batch, honest, states)
+    # `simulated` are the states that an omniscient attacker keeps of honest devices.
+    attacked, attack_states, simulated = apply_attack(group, assignment, batch, honest, states)
 
     compressors = compressors_for(estimator, group.compressor, assignment)
     payloads, learns = list[Payload | None](), learns_from_messages(estimator)
     after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
     for slot, device in enumerate(group.devices):
-        message, state, residual = messages[slot], updated[slot], None
-        if isinstance(message, np.ndarray):
-            residual, state = estimator.residual(message, state)
-            message = compressors[slot].compress(residual, draws[slot])
-        payloads.append(message)
-        if learns and message is not None:
+        sent, state, residual = attacked[slot], updated[slot], None
+        if isinstance(sent, np.ndarray):  # else an attack made the payload, or sends none
+            residual, state = estimator.residual(sent, state)
+            sent = compressors[slot].compress(residual, draws[slot])
+        payloads.append(sent)
+        if learns and sent is not None:
             decoded = np.empty(len(honest[slot]), group.dtype)  # as the server will have it
-            message.write_to(decoded)
+            sent.write_to(decoded)
             state = estimator.commit(decoded if residual is None else residual, decoded, state)
         if state or device in attack_states or device in after:
             after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))

@@ -157,7 +157,10 @@ class Estimator(Protocol):
     def reconstruct(
         self, decoded: Vector, state: StateVectors, context: ServerContext
     ) -> tuple[Vector, StateVectors]:
-        """The server's estimate of the device's gradient, shape (width,), and its new state."""
+        """The server's estimate of the device's gradient, shape (width,), and its new state.
+
+        `decoded` is overwritten afterwards: a state must have a copy of it.
+        """
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
         """A new state for a device that lost its own, from the server's state for it.
