@@ -31,6 +31,23 @@ class Payload:
     indices: Indices | None = None
     index_bytes: bytes = b""
 
+    def check(self, dimension: int) -> None:
+        """Raise MessageError unless values and indices are those of a vector of this length."""
+        indices = self.indices
+        count = dimension if indices is None else len(indices)
+        if len(self.values) != count:
+            raise MessageError(f"{len(self.values)} values: must be {count}")
+        if indices is None or not count:
+            return
+        # A rule for sparse vectors would count a repeated index as several devices.
+        if (
+            indices[0] < 0
+            or indices[-1] >= dimension
+            or 0 in (indices[1:] > indices[:-1]).tobytes()
+        ):
+            requirement = f"must be ascending, distinct and below {dimension}"
+            raise MessageError(f"indices that begin with {indices[:5].tolist()}: {requirement}")
+
     def write_to(self, row: NDArray[Any]) -> None:
         """Write the vector into `row`, shape (Q,)."""
         if self.indices is None:

@@ -59,7 +59,8 @@ class Compressor(Protocol):
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         """Check and decode the bytes of a payload, which may come from an attacker.
 
-        Values may be infinite or NaN: the server rejects these, whatever the compressor.
+        Whatever the compressor, the server then rejects values that are not finite, and indices
+        that are not ascending or out of range.
 
         Args:
             values: `Payload.value_bytes` as received.
@@ -110,7 +111,7 @@ class SupportsMask(Protocol):
 
 @runtime_checkable
 class Sparsifier(Compressor, Protocol):
-    """A compressor that keeps some coordinates; it can be stage 1 of a chain."""
+    """A compressor that keeps a fixed number of coordinates; it can be stage 1 of a chain."""
 
     def kept_count(self, dimension: int) -> int:
         """Number of kept coordinates."""
@@ -176,7 +177,8 @@ def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, 
         MessageError: It cannot read them.
     """
     mask = mask_for(compressor, dimension, key)
-    read = compressor.read(payload.value_bytes, payload.index_bytes, dimension, mask)
+    read = compressor.read(bytes(payload.value_bytes), payload.index_bytes, dimension, mask)
+    read.check(dimension)
     has_indices = np.array_equal(np.asarray(read.indices), np.asarray(payload.indices))
     return has_indices and np.array_equal(read.values, payload.values, equal_nan=True)
 

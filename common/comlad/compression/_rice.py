@@ -26,7 +26,7 @@ def encode_indices(indices: Indices, dimension: int) -> bytes:
     gaps, low = indices - 1, count * width
     gaps[0] += 1
     gaps[1:] -= indices[:-1]
-    lowest = gaps.astype(np.uint8 if width <= 8 else np.uint32)
+    lowest = gaps.astype("u1" if width <= 8 else "u4")
     # In place, from the lengths of the unary numbers to where each ends.
     gaps >>= width
     gaps[1:] += 1

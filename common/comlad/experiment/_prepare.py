@@ -11,6 +11,7 @@ from comlad.aggregation import SparseAggregator
 from comlad.coding import DecodableCoding, coded_dtype, possible_subsets
 from comlad.compression import (
     COMPRESSORS,
+    Buffer,
     Compressor,
     Draws,
     HasErrorBounds,
@@ -338,6 +339,9 @@ def _check_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> No
     """Try a plug-in on one vector: what its bytes lack would else be lost without an error."""
     rng, key = run_generator(0, Stream.DATA), bytes(16)
     payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
+    for data in (payload.value_bytes, payload.index_bytes):
+        if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
+            raise ConfigError(f"{compressor!r} wrote {type(data)}: must be bytes, as from tobytes")
     size, most = len(payload.value_bytes) + len(payload.index_bytes), compressor.max_bytes(width)
     if size > most:
         raise ConfigError(f"{compressor!r} wrote {size} bytes: must be at most max_bytes, {most}")

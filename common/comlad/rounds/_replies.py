@@ -48,7 +48,7 @@ class Replies:
         if prepared.sparse_rule is None:
             self._vectors = np.empty((len(participants), prepared.width), prepared.dtype)
 
-    def accept(self, device: int, values: Buffer, indices: bytes) -> None:
+    def accept(self, device: int, value_bytes: Buffer, index_bytes: bytes) -> None:
         """Check the reply of a device, the bytes of its values and indices, and keep its vector.
 
         Raises:
@@ -59,10 +59,9 @@ class Replies:
             raise self.not_expected(device)
         compressor, width = self.compressors[device], self._width
         mask = mask_for(compressor, width, self.plan.mask_key(device)) if self._has_masks else None
-        payload = compressor.read(values, indices, width, mask)
+        payload = compressor.read(value_bytes, index_bytes, width, mask)
+        payload.check(width)
         floats, kept = payload.values, payload.indices
-        if len(floats) != (count := width if kept is None else len(kept)):
-            raise MessageError(f"{len(floats)} values: must be {count}")
         # A wider type may overflow in the row. To search the bytes is faster than `all`.
         if floats.itemsize > self._dtype.itemsize or 0 in np.isfinite(floats).tobytes():
             _require_finite(floats, self._dtype)

@@ -67,14 +67,14 @@ class Inbox:
             sizes = [
                 part_size(slot, len(values), len(indices))
                 for slot, values, indices in parts
-                if slot < len(stream)
+                if slot < len(stream)  # others belong to no device, and are stray
             ]
             self._check_plan(reply)
         except Exception as error:
             return [self._reject(stream, None, error)]
         finally:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
-        del reply  # it has a copy of all vectors
+        del reply  # `parts` are copies; of a large model, both would take much memory
         rejected = []
         for slot, values, indices in parts:
             try:
@@ -183,7 +183,7 @@ class Inbox:
                 assert payload is not None  # it has a part
                 try:
                     self.replies.accept(stream[slot], payload.value_bytes, payload.index_bytes)
-                except MessageError as error:
+                except Exception as error:
                     self._reject(stream, slot, error)
 
     def _messages(

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 import pytest
 from numpy.typing import NDArray
 from samples import dense_payload, small
@@ -40,6 +41,7 @@ def test_is_used_if_it_derives_from_identity(monkeypatch: pytest.MonkeyPatch) ->
     [
         ({"value_bytes": bytes(48)}, "read finds other numbers than its payload has"),
         ({"value_bytes": bytes(47)}, "read finds 47 bytes of values: must be 48"),
+        ({"value_bytes": np.ones(6).data}, "memoryview.*: must be bytes"),
         ({"index_bytes": bytes(1)}, "wrote 49 bytes: must be at most max_bytes, 48"),
     ],
 )

@@ -1,6 +1,7 @@
 """Which replies are accepted, and whether they are enough to close a round."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from samples import (
     uncompressed,
 )
 
+from comlad.compression import Payload
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.rounds import Replies, initial_state, quorum_shortfall
@@ -40,6 +42,16 @@ def test_rows_are_in_the_order_of_ids(
         replies.accept(device, np.full(6, float(device)).tobytes(), b"")
 
     assert replies.take_vectors().tolist() == [[device] * 6 for device in sorted(arrived)]
+
+
+@pytest.mark.parametrize("indices", [[0, 0, 0], [2, 1, 3], [-1, 0, 1], [0, 1, 6], [0, 1], None])
+def test_indices_are_checked_whatever_the_compressor(indices: list[int] | None) -> None:
+    replies = replies_to(small())
+    read = Payload(np.ones(3), b"", None if indices is None else np.array(indices))
+    replies.compressors[0] = Mock(read=lambda *_: read)
+
+    with pytest.raises(MessageError, match=r"must be ascending, distinct and below 6$|^3 values"):
+        replies.accept(0, b"", b"")
 
 
 def test_values_must_be_finite_in_the_type_of_the_rule() -> None:

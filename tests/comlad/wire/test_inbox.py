@@ -185,6 +185,15 @@ def test_loses_only_one_reply_by_an_error_of_the_compressor() -> None:
     assert (inbox.replies.accepted, list(inbox.replies.rejected)) == ([2], [4])
 
 
+def test_loses_the_same_reply_in_a_simulation() -> None:
+    inbox, _, _ = open_inbox(small())
+    inbox.replies.compressors[4] = Mock(read=Mock(side_effect=KeyError(7)))
+
+    inbox.receive_simulated([(4, 2)], [GOOD] * 5)
+
+    assert (inbox.replies.accepted, list(inbox.replies.rejected)) == ([2], [4])
+
+
 def test_takes_the_reply_of_a_device_that_takes_no_part_as_stray() -> None:
     plan = replace(first_plan(small()), participants=(0, 2, 3, 4))
     inbox = Inbox(Replies(small(), plan), ByteCount(5))
