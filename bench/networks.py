@@ -20,7 +20,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad_deploy.inprocess import run_inprocess
 from comlad_deploy.processes import run_processes
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 __all__ = ["measure"]
 

@@ -13,7 +13,7 @@ from comlad.memory import keep_memory_for
 from comlad.runs import Attendance
 from comlad.session import Simulation
 from comlad_server.checkpoints import Checkpoint, Checkpoints
-from comlad_server.results import Results, versions
+from comlad_server.result_files import Results, versions
 
 __all__ = ["run_inprocess"]
 

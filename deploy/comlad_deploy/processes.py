@@ -19,7 +19,7 @@ from comlad.config import require, write_ids
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Command, Experiment, Prepared, process_groups, python_files
 from comlad_deploy.networks import Network
-from comlad_server.results import write_experiment_file
+from comlad_server.result_files import write_experiment_file
 
 __all__ = ["ProcessError", "process_count", "run_processes"]
 

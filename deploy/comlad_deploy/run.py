@@ -33,7 +33,7 @@ from comlad_deploy.text import describe_summary
 from comlad_deploy.tracking import Kind, check_installed, tracked
 from comlad_server.checkpoints import Checkpoints, find_checkpoint
 from comlad_server.page import Page
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 __all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared", "with_recorded_data"]
 

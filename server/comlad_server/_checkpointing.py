@@ -9,7 +9,7 @@ from comlad.runs import ByteCount
 from comlad.session import Session
 from comlad_server._events import Observer
 from comlad_server.checkpoints import Checkpoint, Checkpoints
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 
 class RunTotals:

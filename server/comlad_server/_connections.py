@@ -11,7 +11,7 @@ from comlad.runs import ByteCount, ClaimedMetrics, Direction, MessagePart
 from comlad.session import OpenRound
 from comlad.wire import RejectedMessage, encode_checkpoints, encode_finished
 from comlad_server._checkpointing import RunTotals
-from comlad_server._claims import Claims
+from comlad_server._device_claims import Claims
 from comlad_server._events import Observer
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
 from comlad_server._link import LinkCounter

@@ -11,7 +11,7 @@ from comlad.experiment import Experiment
 from comlad_server._events import Event, Observer, fan_out
 from comlad_server._peers import Peers
 from comlad_server.operations._log import EventLog
-from comlad_server.operations._metrics import serve_metrics
+from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._services import HealthService, WatchService
 from comlad_server.operations._status import RunState
 from comlad_server.operations._table import TableLog

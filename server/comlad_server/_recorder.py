@@ -10,7 +10,7 @@ from comlad.runs import ClaimedMetrics, Metrics
 from comlad.session import ClosedRound, RoundResult, Session
 from comlad_server._checkpointing import CheckpointWriter
 from comlad_server._events import Observer
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 # An evaluation is run in a thread if the last one took longer. For a shorter one the thread would
 # cost more than it gains.

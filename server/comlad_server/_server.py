@@ -23,7 +23,7 @@ from comlad_server._training import TrainingRun
 from comlad_server._transport import transport_options
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.page import Page
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 # How long open calls may take when the server stops.
 _GRACE_S = 5.0

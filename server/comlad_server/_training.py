@@ -17,7 +17,7 @@ from comlad_server._events import Observer
 from comlad_server._link import LinkCounter
 from comlad_server._recorder import Recorder
 from comlad_server.checkpoints import Checkpoint, Checkpoints
-from comlad_server.results import Results, versions
+from comlad_server.result_files import Results, versions
 
 # The longest time in seconds until a closed round is recorded, together with those closed since:
 # the code for it is then loaded into the caches of the CPU once, not in every round. A round is

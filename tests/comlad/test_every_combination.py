@@ -7,8 +7,8 @@ import pytest
 
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.session import simulate
-from comlad_deploy.studies import study_file
 from comlad_deploy.study import read_study
+from comlad_deploy.study.shipped import study_file
 
 STUDY = read_study(study_file("robustness"), ["rounds=2"])
 VARIANTS = {tuple(variant.labels.values()): variant for variant in STUDY.variants()}

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 from run_events import CLAIMED, experiment_of, round_event
 
 from comlad_deploy.compose import compose_file
-from comlad_server.operations._metrics import MetricsCollector
+from comlad_server.operations._prometheus import MetricsCollector
 from comlad_server.operations._tracker import StatusTracker
 
 ROOT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ from samples import small
 
 from comlad.runs import model_sha256
 from comlad_deploy.inprocess import run_inprocess
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 
 def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:

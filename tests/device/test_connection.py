@@ -14,7 +14,7 @@ import pytest
 from comlad.config import SERVER, read_keys
 from comlad.errors import ConfigError
 from comlad_deploy.keys import make_keys
-from comlad_deploy.keys._certificates import (
+from comlad_deploy.keys._x509 import (
     Authority,
     issue_certificate,
     load_certificate,

@@ -19,7 +19,7 @@ from comlad_deploy.inprocess import run_inprocess
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.networks import shaped_network
 from comlad_deploy.processes import process_count, run_processes
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 try:
     check_requirements()

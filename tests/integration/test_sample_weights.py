@@ -15,7 +15,7 @@ from comlad.wire import encode_ready
 from comlad_deploy.inprocess import run_inprocess
 from comlad_device import _client
 from comlad_device.connection import ServerRefusedError
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ from samples import small
 from comlad.session import Session
 from comlad_server._checkpointing import CheckpointWriter, RunTotals
 from comlad_server.checkpoints import Checkpoints, find_checkpoint
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 PREPARED = small("rounds=100")
 

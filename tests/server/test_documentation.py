@@ -7,7 +7,7 @@ from prometheus_client import CollectorRegistry
 from run_events import CLAIMED, experiment_of, round_event
 
 from comlad_server import _events
-from comlad_server.operations._metrics import MetricsCollector
+from comlad_server.operations._prometheus import MetricsCollector
 from comlad_server.operations._tracker import StatusTracker
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations.md").read_text("utf-8")

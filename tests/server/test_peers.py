@@ -10,7 +10,7 @@ import pytest
 from comlad.config import Identity
 from comlad.errors import ConfigError, MessageError, Status
 from comlad_deploy.keys import make_keys, revoke_keys
-from comlad_deploy.keys._certificates import load_certificate
+from comlad_deploy.keys._x509 import load_certificate
 from comlad_server import _peers
 from comlad_server._peers import Peers
 

@@ -15,7 +15,7 @@ from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
 from comlad_server._stream import Stream
 from comlad_server._training import TrainingRun
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
 

@@ -6,10 +6,10 @@ from importlib import import_module
 from pathlib import Path, PurePath
 
 from comlad.config import invalid, is_reference, loaded_function
+from comlad.datasets._csv_npz import read_csv, read_npz
 from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
 from comlad.datasets._libsvm import read_libsvm
 from comlad.datasets._samples import Array, Samples
-from comlad.datasets._tables import read_csv, read_npz
 
 # Sets of scikit-learn that come with it, each with its loader and whether the columns are
 # measurements in different units.

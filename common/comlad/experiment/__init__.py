@@ -13,7 +13,7 @@ from comlad.experiment._devices import (
 from comlad.experiment._evaluation import Evaluation
 from comlad.experiment._experiment import Command, Experiment, experiment_warnings
 from comlad.experiment._prepare import Prepared, prepare, uncompressed, with_device_data
-from comlad.experiment._tables import (
+from comlad.experiment._toml_tables import (
     python_files,
     read_experiment,
     read_experiment_file,

@@ -4,7 +4,7 @@
 
     strategy = RobustStrategy(aggregator="krum", f=2)
 
-The other modules do not import Flower: `_model` checks the arrays of a reply, `_metrics` averages
+The other modules do not import Flower: `_model` checks the arrays of a reply, `_averages` averages
 what nodes report.
 """
 

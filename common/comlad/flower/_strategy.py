@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from comlad.aggregation import Aggregation, Aggregator, Context
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
-from comlad.flower._metrics import Metrics, common_metrics, read_samples, trimmed_averages
+from comlad.flower._averages import Metrics, common_metrics, read_samples, trimmed_averages
 from comlad.flower._model import GlobalModel, quoted
 from comlad.rounds import largest_workable, sample_weights
 

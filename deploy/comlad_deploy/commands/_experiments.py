@@ -56,7 +56,7 @@ def add_demo(add_parser: Callable[..., ArgumentParser]) -> None:
 
 def _demo(options: Namespace) -> None:
     _require_packages("matplotlib", "rich", "scipy", "sklearn")
-    from comlad_deploy.studies.demo import demo
+    from comlad_deploy.study.shipped.demo import demo
 
     demo(**_own(options))
 
@@ -168,8 +168,8 @@ def add_study(add_parser: Callable[..., ArgumentParser]) -> None:
 
 def _study(options: Namespace) -> None:
     _require_packages("matplotlib", "rich", "scipy")
-    from comlad_deploy.studies import find_study
     from comlad_deploy.study import Changes, RunOptions, run_study, tabulate_runs
+    from comlad_deploy.study.shipped import find_study
 
     if all(path.is_dir() for path in options.study):
         tabulate_runs(options.study, options.out, options.json)
@@ -217,7 +217,7 @@ def add_reproduce(add_parser: Callable[..., ArgumentParser]) -> None:
 
 def _reproduce(options: Namespace) -> None:
     _require_packages("matplotlib", "rich", "scipy", "sklearn")
-    from comlad_deploy.studies.reproduce import reproduce
+    from comlad_deploy.study.shipped.reproduce import reproduce
 
     reproduce(**_own(options))
 
@@ -274,7 +274,7 @@ def add_bandwidth(add_parser: Callable[..., ArgumentParser]) -> None:
 
 def _bandwidth(options: Namespace) -> None:
     _require_packages("matplotlib", "rich", "scipy")
-    from comlad_deploy.studies.bandwidth import bandwidth
+    from comlad_deploy.study.shipped.bandwidth import bandwidth
 
     bandwidth(**_own(options))
 

@@ -15,14 +15,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids, read_keys, require
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
-from comlad_deploy.keys._certificates import (
-    Authority,
-    issue_authority,
-    issue_certificate,
-    load_certificate,
-    load_key,
-    to_pem,
-)
 from comlad_deploy.keys._revocation import (
     RevokedKey,
     copy_to_server,
@@ -30,6 +22,14 @@ from comlad_deploy.keys._revocation import (
     revoke,
     revoked_keys,
     save_replaced,
+)
+from comlad_deploy.keys._x509 import (
+    Authority,
+    issue_authority,
+    issue_certificate,
+    load_certificate,
+    load_key,
+    to_pem,
 )
 from comlad_server.certificates import check_keys
 

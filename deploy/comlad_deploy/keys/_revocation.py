@@ -15,7 +15,7 @@ from cryptography import x509
 from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
-from comlad_deploy.keys._certificates import (
+from comlad_deploy.keys._x509 import (
     Authority,
     identity_of,
     issue_revocation_list,

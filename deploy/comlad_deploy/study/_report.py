@@ -31,7 +31,7 @@ from comlad_deploy.study._result_tables import (
     value_name,
 )
 from comlad_deploy.study._run_result import to_json
-from comlad_server.results import versions
+from comlad_server.result_files import versions
 
 
 @dataclass(frozen=True, slots=True)

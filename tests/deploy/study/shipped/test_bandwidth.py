@@ -10,9 +10,9 @@ from study_samples import made_up, result
 from comlad.errors import ConfigError
 from comlad_deploy import cli
 from comlad_deploy.namespaces import check_requirements
-from comlad_deploy.studies.bandwidth import bandwidth_study
 from comlad_deploy.study import RunResult
 from comlad_deploy.study._claims import judge
+from comlad_deploy.study.shipped.bandwidth import bandwidth_study
 
 try:
     check_requirements()

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from comlad_deploy.studies.lad import Losses
 from comlad_deploy.study import Claim, Comparison, Results
+from comlad_deploy.study.shipped.lad import Losses
 
 __all__ = ["claims"]
 

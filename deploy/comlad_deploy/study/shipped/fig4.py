@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from comlad.coding import CODINGS
-from comlad_deploy.studies.lad import Losses
 from comlad_deploy.study import Claim, Comparison, Results
+from comlad_deploy.study.shipped.lad import Losses
 
 __all__ = ["claims"]
 

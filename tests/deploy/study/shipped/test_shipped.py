@@ -6,20 +6,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import comlad_deploy.studies
+import comlad_deploy.study.shipped
 from comlad.aggregation import PREAGGREGATORS
 from comlad.experiment import read_experiment
-from comlad_deploy.studies import study_file
 from comlad_deploy.study import Results, RunResult, Study, read_study
 from comlad_deploy.study._cells import Cells
 from comlad_deploy.study._claims import judge
 from comlad_deploy.study._command import _best_labels
+from comlad_deploy.study.shipped import study_file
 
 # An experiment, which the studies of networks vary.
 NO_STUDIES = {"networks-experiment"}
 STUDIES = {
     path.stem: path
-    for path in sorted(Path(comlad_deploy.studies.__file__).parent.glob("*.toml"))
+    for path in sorted(Path(comlad_deploy.study.shipped.__file__).parent.glob("*.toml"))
     if path.stem not in NO_STUDIES
 }
 

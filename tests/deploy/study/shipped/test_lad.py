@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from study_samples import made_up, result, study_of
 
-from comlad_deploy.studies.lad import Losses
 from comlad_deploy.study import Claim
 from comlad_deploy.study._claims import Verdict
+from comlad_deploy.study.shipped.lad import Losses
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from comlad.errors import ConfigError
 from comlad_deploy.cli import main
-from comlad_deploy.studies.demo import demo
+from comlad_deploy.study.shipped.demo import demo
 
 PNG = b"\x89PNG"
 METHODS = ["mean", "trimmed mean", "NNM + trimmed mean", "Com-LAD: NNM + trimmed mean, load 3"]

@@ -10,8 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from run_events import CLAIMED, experiment_of, round_event
 
 from comlad.errors import ConfigError
-from comlad_server.operations import _metrics
-from comlad_server.operations._metrics import serve_metrics
+from comlad_server.operations import _prometheus
+from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
 
 
@@ -110,7 +110,7 @@ def test_a_hundred_connections_can_wait(monkeypatch: pytest.MonkeyPatch) -> None
         server.shutdown()
         return server, thread
 
-    monkeypatch.setattr(_metrics, "start_http_server", start_and_stop_accepting)
+    monkeypatch.setattr(_prometheus, "start_http_server", start_and_stop_accepting)
     with ExitStack() as stack:
         address = stack.enter_context(
             serve_metrics("127.0.0.1:0", StatusTracker(experiment_of(1)), lambda: True)

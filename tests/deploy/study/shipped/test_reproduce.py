@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comlad_deploy.cli import main
-from comlad_deploy.studies.reproduce import study_files
+from comlad_deploy.study.shipped.reproduce import study_files
 
 PNG = b"\x89PNG"
 

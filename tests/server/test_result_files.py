@@ -11,7 +11,7 @@ from comlad.errors import ConfigError
 from comlad.runs import Attendance, RoundRecord
 from comlad.session import Session
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.results import Results
+from comlad_server.result_files import Results
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment

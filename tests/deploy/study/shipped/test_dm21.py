@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from study_samples import made_up, result
 
-from comlad_deploy.studies import study_file
-from comlad_deploy.studies.dm21 import final_gradient
-from comlad_deploy.studies.dm21_theory import rate, root_mean_gradient, straightness
 from comlad_deploy.study import RunResult, read_study
 from comlad_deploy.study._claims import judge
+from comlad_deploy.study.shipped import study_file
+from comlad_deploy.study.shipped.dm21 import final_gradient
+from comlad_deploy.study.shipped.dm21_theory import rate, root_mean_gradient, straightness
 
 ROUNDS = 50
 

@@ -11,8 +11,8 @@ from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.devices import device_messages, local_group
 from comlad.experiment import Prepared, byzantine_devices, prepare, read_experiment
 from comlad.rounds import RoundPlan, ServerState, plan_round
-from comlad_deploy.studies import study_file
 from comlad_deploy.study import read_study
+from comlad_deploy.study.shipped import study_file
 
 N = 100
 ROUNDS = 20

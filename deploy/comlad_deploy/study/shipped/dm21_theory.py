@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.stats import linregress
 
-from comlad_deploy.studies.dm21 import final_gradient
 from comlad_deploy.study import Claim, Comparison, Results, RunResult
+from comlad_deploy.study.shipped.dm21 import final_gradient
 
 __all__ = [
     "linear_claims",

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from comlad.errors import MessageError
-from comlad.flower._metrics import Metrics, common_metrics, read_samples, trimmed_averages
+from comlad.flower._averages import Metrics, common_metrics, read_samples, trimmed_averages
 
 
 @pytest.mark.parametrize("samples", [0, -3, math.nan, math.inf, 1e300, [5]])

@@ -8,8 +8,8 @@ from typing import Any
 
 from comlad.config import invalid, require
 from comlad.experiment import read_experiment_file, write_experiment
-from comlad_deploy.studies import study_file
 from comlad_deploy.study import Changes, RunOptions, Study, finish_study
+from comlad_deploy.study.shipped import study_file
 
 __all__ = ["bandwidth", "bandwidth_study"]
 

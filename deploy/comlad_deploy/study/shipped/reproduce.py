@@ -9,9 +9,9 @@ from typing import Any
 
 from comlad.config import require, unknown
 from comlad_deploy.files import to_csv, write_text
-from comlad_deploy.studies import study_file
-from comlad_deploy.studies.fig2_fig3 import TheoryFigure, draw_theory, fig2, fig3, rows
 from comlad_deploy.study import Changes, Report, RunOptions, complete_study
+from comlad_deploy.study.shipped import study_file
+from comlad_deploy.study.shipped.fig2_fig3 import TheoryFigure, draw_theory, fig2, fig3, rows
 from comlad_deploy.tables import Table
 
 _THEORY = {"fig2": fig2, "fig3": fig3}

@@ -1,6 +1,6 @@
 import pytest
 
-from comlad_deploy.studies.fig2_fig3 import TheoryFigure, fig2, fig3, rows
+from comlad_deploy.study.shipped.fig2_fig3 import TheoryFigure, fig2, fig3, rows
 
 FIGURE_2 = {
     0: 224.9801116011,
