@@ -14,7 +14,7 @@ SOURCES := pyproject.toml $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 help:
 	@echo "make demo    compare four defences against three Byzantine devices"
-	@echo "make cluster-demo  the same in containers: a server, ten devices, a figure; Docker"
+	@echo "make cluster-demo  the same in containers: a server, ten devices, a report; Docker"
 	@echo "make cluster-demo DATA=own  five hospitals whose data stays with them; Docker"
 	@echo "make test    all tests except the next four: under five minutes"
 	@echo "make long-test     tests with many processes, many rounds or npm: some minutes"

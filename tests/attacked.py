@@ -1,7 +1,5 @@
 """A server process with honest devices, and hostile peers that connect to it."""
 
-import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from cluster import Server, devices, serving, wait_until
+from cluster import Server, devices, running, serving, wait_until
 
 from comlad.experiment import prepare, read_experiment
+from comlad.runs import RunReader
 from comlad.wire import transport_bound
 
 __all__ = ["Attacked", "attacked", "done", "peer"]
@@ -28,15 +27,11 @@ class Attacked:
     def __init__(self, server: Server, options: tuple[str, ...]) -> None:
         self.server, self.options = server, options
         self._process = psutil.Process(server.process.pid)
-        self._read = 0
+        self._run = RunReader(server.out)
 
     def rounds(self) -> list[dict[str, Any]]:
         """The records of the rounds closed since the last call."""
-        with (self.server.out / "rounds.jsonl").open("rb") as file:
-            file.seek(self._read)
-            *whole, _ = file.read().split(b"\n")
-        self._read += sum(len(line) + 1 for line in whole)
-        return [json.loads(line) for line in whole]
+        return [record.to_json() for record in self._run.read()]
 
     def memory(self) -> int:
         """The server's resident memory in bytes."""
@@ -59,11 +54,8 @@ def peer(target: Attacked, kind: str, device: int | None) -> Iterator[Path]:
     log = target.server.out.parent / f"{kind}.log"
     command = [sys.executable, str(Path(__file__).parent / "hostile.py"), kind]
     command += [target.server.address, "--device", str(device or 0), *target.options]
-    with log.open("w") as output, subprocess.Popen(command, stdout=output) as process:
-        try:
-            yield log
-        finally:
-            process.kill()
+    with log.open("w") as output, running(command, None, stdout=output):
+        yield log
 
 
 def done(log: Path) -> int:

@@ -12,6 +12,9 @@ from typing import Any
 
 import tomli_w
 
+from comlad_deploy.processes import device_command, server_command
+from comlad_server.side_process import process_environment
+
 # Timeout of every wait in a test; far longer than any wait takes.
 PATIENCE_S = 60.0
 
@@ -68,6 +71,11 @@ def read_rounds(out: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (out / "rounds.jsonl").read_text().splitlines()]
 
 
+def summary_in(out: Path) -> dict[str, Any]:
+    """The contents of summary.json."""
+    return dict(json.loads((out / "summary.json").read_text()))
+
+
 def free_address() -> str:
     """HOST:PORT of a free port, for servers that follow each other."""
     with socket.socket() as probe:
@@ -87,37 +95,13 @@ class Server:
     """A comlad-server process.
 
     Args:
-        experiment: The experiment file.
-        out: The directory for its results.
-        listen: HOST:PORT.
-        options: Further options.
-        keys: --keys, for TLS.
+        process: Writes its events to server.jsonl, and its log to server.log.
+        directory: Has these files, and the results in `out`.
     """
 
-    def __init__(
-        self,
-        experiment: Path,
-        out: Path,
-        listen: str = "127.0.0.1:0",
-        options: Sequence[object] = (),
-        keys: Path | None = None,
-    ) -> None:
-        self.out = out
-        if keys is not None:
-            options = ["--keys", keys, *options]
-        # Files, since a server blocks if nobody empties a pipe.
-        self._log, self._events = out.parent / "server.log", out.parent / "server.jsonl"
-        with self._log.open("w") as log, self._events.open("w") as events:
-            self.process = subprocess.Popen(
-                [
-                    *(sys.executable, "-m", "comlad_server", "--experiment", str(experiment)),
-                    *("--out", str(out), "--listen", listen, "--json", "--log-level", "warning"),
-                    *map(str, options),
-                ],
-                stdout=events,
-                stderr=log,
-                text=True,
-            )
+    def __init__(self, process: subprocess.Popen[str], directory: Path) -> None:
+        self.process, self.out = process, directory / "out"
+        self._log, self._events = directory / "server.log", directory / "server.jsonl"
         wait_until(lambda: self.process.poll() is not None or bool(self.events()), "its address")
         self.address: str = self.events()[0]["address"] if self.events() else ""
 
@@ -125,8 +109,7 @@ class Server:
         """Wait until the run has finished; gives its summary."""
         status, errors = self.end()
         assert status == 0, errors
-        summary: dict[str, Any] = json.loads((self.out / "summary.json").read_text())
-        return summary
+        return summary_in(self.out)
 
     def end(self) -> tuple[int, str]:
         """Wait until the process has exited; gives its status and its stderr."""
@@ -161,11 +144,14 @@ def serving(
 ) -> Iterator[Server]:
     """A server for an experiment; killed at the end of the block."""
     file = write_experiment_file(directory, tables)
-    server = Server(file, directory / "out", listen, options, keys)
-    try:
-        yield server
-    finally:
-        _end(server.process)
+    words = ["--listen", listen, "--log-level", "warning", *map(str, options)]
+    command = server_command(file, directory / "out", words)
+    with (  # files, since a server blocks if nobody empties a pipe
+        (directory / "server.log").open("w") as log,
+        (directory / "server.jsonl").open("w") as events,
+        running(command, keys, stdout=events, stderr=log) as process,
+    ):
+        yield Server(process, directory)
 
 
 @contextmanager
@@ -177,26 +163,20 @@ def devices(
     program: str = "comlad_device",
 ) -> Iterator[list[subprocess.Popen[str]]]:
     """A device process for each value of --device; None: without the option."""
-    if keys is not None:
-        options = ["--keys", keys, *options]
+    command = device_command(program, address, ["--log-level", "info", *map(str, options)])
+    commands = [command if i is None else [*command, "--device", str(i)] for i in ids]
     with ExitStack() as stack:
-        processes = []
-        for device in ids:
-            process = subprocess.Popen(
-                [
-                    *(sys.executable, "-m", program, "--server", address),
-                    *(() if device is None else ("--device", str(device))),
-                    *map(str, options),
-                ],
-                stderr=subprocess.PIPE,
-                text=True,
-            )
-            stack.callback(_end, process)
-            processes.append(process)
-        yield processes
+        yield [stack.enter_context(running(c, keys, stderr=subprocess.PIPE)) for c in commands]
 
 
-def _end(process: subprocess.Popen[str]) -> None:
-    if process.poll() is None:
-        process.kill()
-    process.communicate()
+@contextmanager
+def running(
+    command: list[str], keys: Path | None, **streams: Any
+) -> Iterator[subprocess.Popen[str]]:
+    """A process with --keys, if there are any; killed at the end of the block."""
+    command = command if keys is None else [*command, "--keys", str(keys)]
+    with subprocess.Popen(command, env=process_environment(), text=True, **streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()

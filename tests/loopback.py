@@ -5,7 +5,6 @@ programs need processes: those are in `cluster`.
 """
 
 import asyncio
-import json
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -15,7 +14,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S
+from cluster import PATIENCE_S, summary_in
 from uvloop import new_event_loop
 
 from comlad.devices import Secrets
@@ -89,8 +88,7 @@ class LoopbackServer:
 
     def summary(self) -> dict[str, Any]:
         """The contents of summary.json."""
-        summary: dict[str, Any] = json.loads((self.out / "summary.json").read_text("utf-8"))
-        return summary
+        return summary_in(self.out)
 
     def rounds(self) -> list[RoundRecord]:
         """The records of the rounds that this server has closed."""

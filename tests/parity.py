@@ -16,7 +16,7 @@ __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 # Of the results, what depends on the connections or on time.
 _NETWORK_KEYS = {
     *("engine", "overhead", "setup", "transport", "tcp", "link"),
-    *("seconds", "wall_seconds"),
+    *("seconds", "wall_seconds", "phases", "framing"),
 }
 
 

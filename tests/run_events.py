@@ -1,9 +1,14 @@
 """Events of a run, for tests without a server."""
 
 from typing import Any
+from urllib.request import urlopen
+
+from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment
 from comlad.runs import RoundRecord
+from comlad_server.operations._prometheus import MetricsCollector
+from comlad_server.operations._tracker import StatusTracker
 
 Event = dict[str, Any]
 
@@ -57,10 +62,43 @@ def round_event(
         **({"loss": 1 / (round + 1)} if evaluated else {}),
         "update_norm": 0.5,
         "missing": [],
-        "refused": {},
+        "rejected": {},
         "bytes": totals,
         "devices": by_device,
         "seconds": 0.1,
+        "phases": {"replies": 0.08, "close": 0.02, "record": 0.01},
     }
-    phases = {"answers": 0.08, "close": 0.02, "record": 0.01}
-    return {"event": "round", "record": RoundRecord.from_json(line | changes), "phases": phases}
+    return {"event": "round", "record": RoundRecord.from_json(line | changes)}
+
+
+def ready(*devices: int) -> Event:
+    return {"event": "ready", "devices": list(devices), "peer": "ipv6:%5B::1%5D:4711"}
+
+
+def tracker_after(*events: Event, devices: int = 3, clock: Any = lambda: 0.0) -> StatusTracker:
+    tracker = StatusTracker(experiment_of(devices), clock=clock)
+    for event in events:
+        tracker.observe(event)
+    return tracker
+
+
+def metric_labels() -> dict[str, set[str]]:
+    """The labels of each metric that a server can have."""
+    tracker = tracker_after(
+        round_event(0, 3, accuracy=0.5, claimed=CLAIMED),
+        {"event": "checkpoint", "round": 1},
+        {"event": "certificates", "expires": {"server": 2e9}},
+    )
+    families = MetricsCollector(tracker).collect()
+    return {sample.name: {*sample.labels} for family in families for sample in family.samples}
+
+
+def scraped(address: str) -> dict[tuple[str, ...], float]:
+    """All samples of the metrics by name and label values."""
+    with urlopen(f"http://{address}/metrics") as response:
+        text = response.read().decode()
+    return {
+        (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }

@@ -9,10 +9,9 @@ import tomli_w
 from run_events import experiment_of, round_event
 
 from comlad.experiment import write_experiment
+from comlad.runs import RunReader
 
 __all__ = ["RunFiles"]
-
-_LAST_KEYS = " bytes devices streams replies seconds "
 
 
 class RunFiles:
@@ -41,10 +40,8 @@ class RunFiles:
     def add(self, *rounds: Mapping[str, Any], evaluated: bool = True) -> None:
         """Add rounds that differ from an ordinary one in these keys of rounds.jsonl."""
         for changes in rounds:
-            record = round_event(len(self.lines), self._devices, evaluated=evaluated)["record"]
-            line = record.to_json() | changes
-            keys = sorted(line, key=lambda key: _LAST_KEYS.find(f" {key} "))  # as in a run
-            self.lines.append({key: line[key] for key in keys})
+            event = round_event(len(self.lines), self._devices, evaluated=evaluated, **changes)
+            self.lines.append(event["record"].to_json())
             self.append(json.dumps(self.lines[-1]) + "\n")
 
     def append(self, text: str) -> None:
@@ -59,18 +56,9 @@ class RunFiles:
 
     def finish(self, **summary: Any) -> None:
         """Write a summary; bytes of devices are as in the rounds."""
-        sums = {
-            direction: {
-                layer: [
-                    sum(each)
-                    for each in zip(
-                        *(line["devices"][direction][layer] for line in self.lines), strict=True
-                    )
-                ]
-                for layer in self.lines[0]["devices"][direction]
-            }
-            for direction in ("up", "down")
-        }
+        run = RunReader(self.directory)
+        list(run.read())
+        sums = run.totals.device_bytes
         summary = {"experiment": self._tables, "rounds": len(self.lines), "devices": sums} | summary
         text = json.dumps(summary)
         (self.directory / "summary.json").write_text(text, "utf-8")

@@ -20,7 +20,7 @@ _HEAD = """\
 # A cluster in containers: a server, {count} devices, their keys, and a report.
 # Written by: comlad compose --devices {count}{option}
 #
-#   docker compose up                 trains, and writes a figure and tables to ./out
+#   docker compose up                 trains, and writes a page and tables to ./out
 #   docker compose down --volumes     deletes the run and the keys
 #
 # http://localhost:8080 shows the run while it is in progress, and ./out/run/page.html later.

@@ -80,7 +80,7 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 seconds = time.perf_counter() - round_started
-                record = simulation.record(closed).with_seconds(seconds)
+                record = simulation.record(closed, seconds)
                 results.add_round(record)
                 watch({"event": "round", **record.progress()})
                 save_checkpoint()

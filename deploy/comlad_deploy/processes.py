@@ -20,8 +20,9 @@ from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Command, Experiment, Prepared, process_groups, python_files
 from comlad_deploy.networks import Network
 from comlad_server.result_files import write_experiment_file
+from comlad_server.side_process import process_environment
 
-__all__ = ["ProcessError", "process_count", "run_processes"]
+__all__ = ["ProcessError", "device_command", "process_count", "run_processes", "server_command"]
 
 logger = logging.getLogger(__name__)
 
@@ -128,25 +129,14 @@ class _Cluster:
         self, experiment: Path, directory: Path, server_options: Sequence[str]
     ) -> dict[str, Any]:
         """Start the server on a free port; returns its first event, with its address."""
-        command = [
-            *_program("comlad_server", "--json"),
-            *("--experiment", str(experiment), "--out", str(directory)),
-            *server_options,
-        ]
+        command = server_command(experiment, directory, server_options)
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
         else:
             # No other process is in these namespaces.
             command += ["--listen", "0.0.0.0:0", "--insecure", "--count-link"]
             command = self._network.on_server(command)
-        self._server = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-            env=_environment(),
-            start_new_session=True,  # Ctrl-C reaches only this process, which ends the others
-        )
+        self._server = await _start(command, asyncio.subprocess.PIPE)
         self._server_exit = asyncio.ensure_future(_failure("the server", self._server))
         event = await _next_event(self._server)
         if event is None:
@@ -163,14 +153,8 @@ class _Cluster:
         if self._network is not None:
             command = self._network.on_device(index, command)
         try:
-            process = await asyncio.create_subprocess_exec(
-                *command,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.DEVNULL,
-                stderr=asyncio.subprocess.PIPE,
-                env={**_environment(), **device.environment, "COMLAD_SERVER": address},
-                start_new_session=True,
-            )
+            variables = {**device.environment, "COMLAD_SERVER": address}
+            process = await _start(command, asyncio.subprocess.DEVNULL, **variables)
         except OSError as error:
             raise ConfigError(f"[attack] command = {command!r}: cannot start ({error})") from error
         self._devices.append(process)
@@ -303,10 +287,19 @@ def _device_commands(prepared: Prepared, per_process: int, directory: Path) -> l
     return commands
 
 
+def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[str]:
+    """The command line of a server that prints its events as JSON."""
+    files = "--experiment", str(experiment), "--out", str(out)
+    return _program("comlad_server", "--json", *files, *options)
+
+
+def device_command(module: str, address: str, options: Sequence[str]) -> list[str]:
+    """The command line of comlad_device or comlad_device.byzantine, for a server at HOST:PORT."""
+    return _program(module, "--server", address, *options)
+
+
 def _device_program(module: str, ids: tuple[int, ...], options: list[str]) -> list[str]:
-    return _program(
-        module, "--server", _ADDRESS, "--device", write_ids(ids), "--insecure", *options
-    )
+    return device_command(module, _ADDRESS, ["--device", write_ids(ids), "--insecure", *options])
 
 
 def _code_options(experiment: Experiment) -> list[str]:
@@ -322,9 +315,15 @@ def _program(module: str, *options: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
 
 
-def _environment() -> dict[str, str]:
-    # One BLAS thread in each process: they share the machine, and memory is reserved per thread.
-    return {**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
+async def _start(command: Sequence[str], stdout: int, **variables: str) -> _Process:
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=stdout,
+        stderr=asyncio.subprocess.PIPE,
+        env=process_environment() | variables,
+        start_new_session=True,  # Ctrl-C reaches only this process, which ends the others
+    )
 
 
 async def _next_event(server: _Process) -> dict[str, Any] | None:

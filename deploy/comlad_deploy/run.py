@@ -8,12 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from comlad.config import error_context, require, unreadable
+from comlad.config import error_context, require
 from comlad.datasets import describe_data
 from comlad.devices import local_group
 from comlad.errors import ConfigError
 from comlad.experiment import (
-    Experiment,
     Prepared,
     describe_participants,
     experiment_warnings,
@@ -22,20 +21,22 @@ from comlad.experiment import (
     read_experiment_file,
     with_device_data,
 )
-from comlad.runs import Attendance, accepted_devices, read_attendance, reporting_devices
+from comlad.runs import Attendance
 from comlad_deploy.inprocess import run_inprocess
 from comlad_deploy.interrupts import defer_interrupts, run_until_signal
 from comlad_deploy.networks import Network
-from comlad_deploy.page import open_browser
 from comlad_deploy.processes import run_processes
 from comlad_deploy.progress import progress
+from comlad_deploy.replay import attendance_in, with_recorded_data
 from comlad_deploy.text import describe_summary
-from comlad_deploy.tracking import Kind, check_installed, tracked
+from comlad_deploy.view.browser import open_browser
+from comlad_deploy.view.track import tracked
+from comlad_deploy.view.trackers import Kind, check_installed
 from comlad_server.checkpoints import Checkpoints, find_checkpoint
 from comlad_server.page import Page
 from comlad_server.result_files import Results
 
-__all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared", "with_recorded_data"]
+__all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared"]
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +95,12 @@ def run_file(
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    attended = None if attendance is None else _read_attendance(attendance, engine, experiment)
+    attended = None
+    if attendance is not None:
+        if engine != "inprocess":
+            raise ConfigError(f"--attendance {attendance}: must be used with --engine inprocess")
+        with error_context("--attendance"):
+            attended = attendance_in(attendance, experiment.devices.count, experiment.rounds)
     reporting = frozenset[int]()
     if report:
         if engine != "processes" or data is None:
@@ -113,11 +119,11 @@ def run_file(
         print(f"data: {description}", flush=True)
     if not as_json and (participants := describe_participants(experiment.devices)):
         print(f"devices: {participants}", flush=True)
-    with tracked(track, directory, hidden=as_json) as check_tracker:
+    with tracked(track, directory, hidden=as_json) as start_tracker:
         with progress(experiment.name, experiment.rounds, hidden=as_json) as show:
 
             def watch(event: dict[str, Any]) -> None:
-                check_tracker()
+                start_tracker()
                 if event["event"] == "page":
                     if not as_json:
                         print(f"page: {event['url']}", flush=True)
@@ -135,19 +141,6 @@ def run_file(
                 has_page=in_browser,
             )
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, directory))
-
-
-def with_recorded_data(
-    prepared: Prepared, source: str, attendance: Sequence[Attendance]
-) -> Prepared:
-    """Add the devices' own samples, to repeat a recorded run.
-
-    The data of devices without an accepted reply need not exist: nobody may have taken their seats.
-    """
-    devices = accepted_devices(attendance, prepared.experiment.devices.count)
-    reporting = reporting_devices(attendance) & devices
-    is_omniscient = getattr(prepared.experiment.attack, "uses_honest_vectors", False)
-    return with_device_data(prepared, source, reporting, None if is_omniscient else sorted(devices))
 
 
 def run_prepared(
@@ -211,13 +204,3 @@ def run_prepared(
             resumed=resumed,
             before_round=check_signals,
         )
-
-
-def _read_attendance(path: Path, engine: Engine, experiment: Experiment) -> tuple[Attendance, ...]:
-    if engine != "inprocess":
-        raise ConfigError(f"--attendance {path}: must be used with --engine inprocess")
-    try:
-        with error_context(f"--attendance {path}:"), path.open(encoding="utf-8") as lines:
-            return read_attendance(lines, experiment.devices.count, experiment.rounds)
-    except (OSError, UnicodeDecodeError) as error:
-        raise unreadable(f"--attendance {path}", error) from error

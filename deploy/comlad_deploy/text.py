@@ -5,9 +5,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from comlad.runs import BYTE_UNITS
+
 __all__ = [
-    "UNITS",
     "describe_faults",
+    "describe_layers",
     "describe_outcome",
     "describe_summary",
     "devices_in_a_round",
@@ -15,12 +17,10 @@ __all__ = [
     "with_error",
 ]
 
-UNITS = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
-
 
 def readable_bytes(count: float) -> str:
     """Format a byte count with a decimal unit and three digits, such as "1.32 MB"."""
-    for unit, size in UNITS.items():
+    for unit, size in BYTE_UNITS.items():
         if count < 999.5 * size or unit == "TB":
             break
     return f"{count:.0f} B" if unit == "B" else f"{count / size:#.3g} {unit}".replace(". ", " ")
@@ -58,8 +58,7 @@ def describe_summary(summary: Mapping[str, Any], directory: Path) -> str:
         sizes = (f"{end} {readable_bytes(of['bytes'])}" for end, of in summary["memory"].items())
         lines.append(f"  state     estimator: {', '.join(sizes)}")
     for direction, layers in summary["bytes"].items():
-        counts = ", ".join(f"{layer} {readable_bytes(count)}" for layer, count in layers.items())
-        lines.append(f"  {direction:<8}  {counts}")
+        lines.append(f"  {direction:<8}  {describe_layers(layers)}")
         if direction in summary.get("overhead", {}):
             lines.append(f"            {_describe_overhead(summary['overhead'][direction])}")
     lines += [
@@ -102,11 +101,16 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def describe_layers(layers: Mapping[str, int]) -> str:
+    """Format the bytes of one direction."""
+    return ", ".join(f"{layer} {readable_bytes(count)}" for layer, count in layers.items())
+
+
 def describe_faults(faults: Mapping[str, Any]) -> str:
     """Format the `faults` of summary.json."""
     return (
-        f"{faults['missing']} replies missing, {faults['refused']} rejected; "
-        f"{faults['strangers']} connections rejected"
+        f"{faults['missing']} replies missing, {faults['rejected']} rejected, "
+        f"{faults['stray']} stray; {faults['strangers']} connections rejected"
     )
 
 

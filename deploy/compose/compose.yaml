@@ -1,7 +1,7 @@
 # A cluster in containers: a server, 10 devices, their keys, and a report.
 # Written by: comlad compose --devices 10
 #
-#   docker compose up                 trains, and writes a figure and tables to ./out
+#   docker compose up                 trains, and writes a page and tables to ./out
 #   docker compose down --volumes     deletes the run and the keys
 #
 # http://localhost:8080 shows the run while it is in progress, and ./out/run/page.html later.

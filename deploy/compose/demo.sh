@@ -36,7 +36,7 @@ fi
 echo "cluster-demo: Docker engine $answer, $("${compose[@]}" version --short)"
 
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
-rm -rf "$OUT"/report.{png,txt,json} "$OUT/run" "$OUT/comparison"
+rm -rf "$OUT"/report.{txt,json} "$OUT/page.html" "$OUT/run" "$OUT/comparison"
 
 down() {
   "${compose[@]}" down --volumes --remove-orphans >/dev/null 2>&1 \
@@ -62,7 +62,7 @@ for container in $("${compose[@]}" ps -a -q); do
   fi
 done
 [[ $failed = 0 ]] || fail "a container failed"
-for file in report.png report.txt report.json run/{summary.json,page.html}; do
+for file in page.html report.txt report.json run/{summary.json,page.html}; do
   [[ -s $OUT/$file ]] || fail "$OUT/$file is missing"
 done
 echo
@@ -73,4 +73,4 @@ if [[ ${DATA-} = own ]]; then
   cat "$OUT/comparison/table.md"
   echo
 fi
-echo "cluster-demo: the in-process run gives the same model; the figure is $OUT/report.png, the page $OUT/run/page.html"
+echo "cluster-demo: the in-process run gives the same model; $OUT/page.html shows the run"

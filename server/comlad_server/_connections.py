@@ -10,12 +10,12 @@ from comlad.experiment import Devices
 from comlad.runs import ByteCount, ClaimedMetrics, Direction, MessagePart
 from comlad.session import OpenRound
 from comlad.wire import RejectedMessage, encode_checkpoints, encode_finished
-from comlad_server._checkpointing import RunTotals
 from comlad_server._device_claims import Claims
-from comlad_server._events import Observer
+from comlad_server._events import FaultEvents, Observer
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
 from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
+from comlad_server.checkpoints import ServerTotals
 
 # The time limit for sending all devices the end of the run.
 _FINISH_S = 5.0
@@ -39,7 +39,7 @@ class Connections:
     def __init__(
         self,
         devices: Devices,
-        totals: RunTotals,
+        totals: ServerTotals,
         observe: Observer,
         links: LinkCounter | None = None,
     ) -> None:
@@ -51,6 +51,7 @@ class Connections:
         self._device_count = devices.count
         self._totals = totals
         self._observe = observe
+        self._fault_events = FaultEvents(observe)
         self._links = links
         self._streams: dict[int, Stream] = {}  # all that have joined, by device
         self._stragglers = StragglerPolicy(devices)
@@ -155,10 +156,8 @@ class Connections:
         Raises:
             MessageError: The stream must be cut off.
         """
-        number = opened.plan.round
+        self._fault_events.observe_new(opened.replies)
         for message in rejected:
-            device, reason = message.device, message.reason
-            self._observe({"event": "refused", "round": number, "device": device, "reason": reason})
             try:
                 stream.send(message.answer)
             except ConnectionError as error:
@@ -232,8 +231,7 @@ class Connections:
         self._observe({"event": "cut_off", "devices": list(stream.devices), "reason": reason})
         if self._open is not None:
             self._open.replies.stray.append((stream.devices[0], reason))
-        else:
-            self._totals.strangers += 1
+            self._fault_events.observe_new(self._open.replies)
         self.leave(stream)  # now, not when its end is noticed: it must get no further round
 
     def revoke(self, stream: Stream, reason: MessageError) -> None:
@@ -287,7 +285,7 @@ class Connections:
         self._count_traffic(streams, self._byte_count())
 
     async def wait_for_change(self) -> None:
-        """Wait until a stream joins or leaves, all awaited devices have replied, or `wake`.
+        """Wait until a stream joins or leaves, or all awaited devices have replied.
 
         Raises:
             RoundError: The run was stopped.
@@ -296,10 +294,6 @@ class Connections:
         self._changed.clear()
         if self._stop_reason is not None:
             raise RoundError(self._stop_reason)
-
-    def wake(self) -> None:
-        """Let `wait_for_change` return."""
-        self._changed.set()
 
     def stop(self, reason: str) -> None:
         """Stop the run: `wait_for_change` raises."""

@@ -15,13 +15,14 @@ An event is a dict with its name as `event`, and these fields:
     recovered     round, device           was sent its estimator state, which it had lost
     lost_state    round, device           the same, but the server has no copy of all of the state
     late          round, devices          had not replied at a deadline
-    refused       round, device, reason   a message, or the device's part of it, was rejected
+    rejected      round, device, reason   its first reply to the round was rejected
+    stray         round, device, reason   it sent a message that is no first reply to the round
     cut_off       devices, reason         the server ended their stream because of what it sent
     revoked       devices, reason         the same, because their key was revoked
     stranger      reason                  a peer was rejected before it joined as a device
     certificates  expires                 Unix times by name, after a change or an hour
     repeated      round, reason, left     too few replies: stays open for at most `left` deadlines
-    round         record, phases          closed; a `RoundRecord`, and seconds by phase
+    round         record                  closed; a `RoundRecord`
     checkpoint    round, file, seconds
     no_checkpoint round, reason           it could not be written
     stopping      reason                  no further round will close
@@ -34,14 +35,16 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any
+
+from comlad.rounds import Replies
 
 logger = logging.getLogger(__name__)
 
 Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
-_MAX_TEXT = 200
 _MAX_IDS = 10
 # Events on stdout besides rounds; others are in the log.
 _PRINTED = ("listening", "metrics", "page", "waiting", "started", "resumed", "stopped", "finished")
@@ -62,6 +65,23 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
                 logger.exception("an observer of the run failed and gets no further events")
 
     return observe
+
+
+class FaultEvents:
+    """Gives an observer one event for each rejected and each stray reply."""
+
+    def __init__(self, observe: Observer) -> None:
+        self._observe = observe
+        self._round, self._observed = -1, dict[str, int]()  # the events of that round, by kind
+
+    def observe_new(self, replies: Replies) -> None:
+        """Pass on the faults of the open round that are new since the last call."""
+        if (number := replies.plan.round) != self._round:
+            self._round, self._observed = number, {}
+        for kind, faults in (("rejected", replies.rejected.items()), ("stray", replies.stray)):
+            for device, reason in islice(faults, self._observed.get(kind, 0), None):
+                self._observe({"event": kind, "round": number, "device": device, "reason": reason})
+            self._observed[kind] = len(faults)
 
 
 def event_printer(as_json: bool) -> Observer:
@@ -89,13 +109,6 @@ def format_ids(devices: Sequence[int | str]) -> str:
     shown = ", ".join(map(str, devices[:_MAX_IDS]))
     more = len(devices) - _MAX_IDS
     return f"{shown} and {more} more" if more > 0 else shown
-
-
-def printable(text: str) -> str:
-    """Text that may come from a peer, at most 200 characters and without control characters."""
-    if len(text) > _MAX_TEXT:
-        text = f"{text[: _MAX_TEXT - 1]}…"
-    return text if text.isprintable() else "".join(c if c.isprintable() else "�" for c in text)
 
 
 def _print_json(event: Event) -> None:

@@ -1,27 +1,20 @@
-"""Evaluates models after rounds, and writes the records of rounds in their order."""
+"""Evaluate models after rounds, and write the records of rounds in order, and checkpoints."""
 
 import asyncio
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import replace
 
-from comlad.runs import ClaimedMetrics, Metrics
-from comlad.session import ClosedRound, RoundResult, Session
-from comlad_server._checkpointing import CheckpointWriter
+from comlad.runs import ClaimedMetrics, Metrics, RoundRecord
+from comlad.session import ClosedRound, Session
 from comlad_server._events import Observer
+from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results
 
 # An evaluation is run in a thread if the last one took longer. For a shorter one the thread would
 # cost more than it gains.
 _LONG_EVALUATION_S = 0.005
-
-
-class _Unwritten(NamedTuple):
-    """A round that is not yet in rounds.jsonl, and its seconds by phase."""
-
-    result: RoundResult
-    phases: dict[str, float]
 
 
 class Recorder:
@@ -42,7 +35,7 @@ class Recorder:
         self,
         session: Session,
         results: Results,
-        checkpoints: CheckpointWriter,
+        checkpoints: "CheckpointWriter",
         observe: Observer,
         take_claimed: Callable[[], tuple[ClaimedMetrics, ...]],
     ) -> None:
@@ -51,68 +44,124 @@ class Recorder:
         self._checkpoints = checkpoints
         self._observe = observe
         self._take_claimed = take_claimed
-        self._unwritten: list[_Unwritten] = []
-        self._evaluation: asyncio.Task[Metrics] | None = None  # of the first unwritten round
+        self._evaluation: asyncio.Task[RoundRecord] | None = None  # in a thread
+        self._waiting: list[RoundRecord] = []  # of the rounds after the one that it evaluates
         self._evaluation_seconds = math.inf  # of the last one
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether models are evaluated in a thread."""
-        return self._evaluation_seconds > _LONG_EVALUATION_S
 
     async def add(self, closed: ClosedRound, reply_seconds: float, close_seconds: float) -> None:
         """Record a round; it is dropped if the run has diverged before.
 
         If its model is to be evaluated, waits until the evaluation before it has ended.
         """
-        if self._session.is_evaluated(closed):
+        is_evaluated = self._session.is_evaluated(closed)
+        if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
             await self.finish()
-        else:
-            await self.write_evaluated()
         if not self._session.is_resumable:
             return
         started = time.perf_counter()
-        result = self._session.result(closed)
+        record = self._session.new_record(closed, reply_seconds + close_seconds)
         seconds = time.perf_counter() - started
-        phases = {"answers": reply_seconds, "close": close_seconds, "record": seconds}
-        self._unwritten.append(_Unwritten(result, phases))
+        phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
+        record = replace(record, phases=phases, claimed=self._take_claimed())
         if self._evaluation is not None:
-            return
-        if result.model is not None and self.is_slow:
-            self._evaluation = asyncio.create_task(asyncio.to_thread(self._evaluate, result))
+            self._waiting.append(record)
+        elif not is_evaluated:
+            self._write([record])
+        elif self._evaluation_seconds > _LONG_EVALUATION_S:
+            in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
+            self._evaluation = asyncio.create_task(in_thread)
         else:
-            self._write(self._evaluate(result))
-
-    async def write_evaluated(self) -> None:
-        """Write all records if the evaluation that they wait for has ended."""
-        if self._evaluation is not None and self._evaluation.done():
-            await self.finish()
+            self._write([self._evaluate(record, self._session.evaluation(closed))])
 
     async def finish(self) -> None:
         """Wait for the evaluation, and write all records."""
         if self._evaluation is not None:
             evaluation, self._evaluation = self._evaluation, None
-            self._write(await evaluation)
+            waiting, self._waiting = self._waiting, []
+            self._write([await evaluation, *waiting])
 
-    def _evaluate(self, result: RoundResult) -> Metrics:
-        if result.model is None:
-            return {}
+    def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
+        """The record with its metrics."""
         started = time.perf_counter()
-        metrics = self._session.evaluate(result)
+        metrics = evaluation()
         self._evaluation_seconds = time.perf_counter() - started
-        return metrics
+        phases = {**record.phases, "record": record.phases["record"] + self._evaluation_seconds}
+        return replace(record, metrics=metrics, phases=phases)
 
-    def _write(self, metrics: Metrics) -> None:
-        """Write all records, the first of them with these metrics."""
-        unwritten, self._unwritten = self._unwritten, []
-        for result, phases in unwritten:
-            if metrics:
-                phases["record"] += self._evaluation_seconds
-            seconds = phases["answers"] + phases["close"]
-            record = self._session.add(result, metrics, seconds, self._take_claimed())
+    def _write(self, records: list[RoundRecord]) -> None:
+        for record in records:
+            self._session.add(record)
             self._results.add_round(record)
-            self._observe({"event": "round", "record": record, "phases": phases})
+            self._observe({"event": "round", "record": record})
             if not self._session.is_resumable:
                 return
-            metrics = {}
         self._checkpoints.write_if_due(self._session)
+
+
+class CheckpointWriter:
+    """Writes the checkpoints of a run, one at a time, in a thread.
+
+    Args:
+        checkpoints: Where they are written; None: none are.
+        results: The files of the run.
+        totals: Saved with each checkpoint.
+        observe: Called with events.
+        announce: Called with the rounds of all checkpoints at the start, and before one is written.
+    """
+
+    def __init__(
+        self,
+        checkpoints: Checkpoints | None,
+        results: Results,
+        totals: ServerTotals,
+        observe: Observer,
+        announce: Callable[[set[int]], object] = lambda _: None,
+    ) -> None:
+        self._checkpoints = checkpoints
+        self._results = results
+        self._totals = totals
+        self._observe = observe
+        self._announce = announce
+        self._writing: asyncio.Task[None] | None = None
+        if checkpoints is not None:
+            announce(checkpoints.rounds())
+
+    def write_if_due(self, session: Session) -> None:
+        """Start to write a checkpoint if one is due and none is being written."""
+        if self._writing is None or self._writing.done():
+            self._start(session, at_the_end=False)
+
+    async def write_last(self, session: Session) -> None:
+        """Write a checkpoint of all recorded rounds, unless there is one."""
+        if self._writing is not None:
+            await self._writing
+        self._start(session, at_the_end=True)
+        if self._writing is not None:
+            await self._writing
+
+    def _start(self, session: Session, *, at_the_end: bool) -> None:
+        checkpoints, rounds = self._checkpoints, self._results.rounds
+        if checkpoints is None or not session.is_resumable:
+            return
+        if not checkpoints.due(rounds, at_the_end):
+            return
+        snapshot = session.snapshot()
+        if snapshot.round != rounds:  # the last round could not be written to rounds.jsonl
+            return
+        self._announce({*checkpoints.rounds(), snapshot.round})
+        checkpoint = Checkpoint(snapshot, self._results.rounds_bytes(), self._totals.to_table())
+        self._writing = asyncio.create_task(self._write(checkpoints, checkpoint))
+
+    async def _write(self, checkpoints: Checkpoints, checkpoint: Checkpoint) -> None:
+        started, rounds = time.perf_counter(), checkpoint.snapshot.round
+        try:
+            # A checkpoint refers to the rounds before it, which must be on the disk first.
+            await asyncio.to_thread(self._results.sync)
+            path = await asyncio.to_thread(checkpoints.save, checkpoint)
+        except OSError as error:  # the run continues; the checkpoint before is still there
+            self._observe({"event": "no_checkpoint", "round": rounds, "reason": str(error)})
+            return
+        seconds = time.perf_counter() - started
+        self._observe(
+            {"event": "checkpoint", "round": rounds, "file": str(path), "seconds": seconds}
+        )

@@ -3,8 +3,7 @@
 import asyncio
 import math
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,13 +14,13 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad_server._events import Observer, event_printer
 from comlad_server._link import LinkCounter
-from comlad_server._operations import Operations
 from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._tls import choose_transport, server_credentials
 from comlad_server._training import TrainingRun
 from comlad_server._transport import transport_options
-from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.checkpoints import Checkpoints, find_checkpoint
+from comlad_server.operations import Operations
 from comlad_server.page import Page
 from comlad_server.result_files import Results
 
@@ -106,12 +105,15 @@ async def serve(
     if options.page is not None:
         page = Page(options.page, options.keys, options.page_public)
     links = LinkCounter() if options.count_link else None
+    resumed = None
+    if options.resume:
+        resumed = find_checkpoint(options.out, prepared, options.resume_from)
     server = grpc.aio.server(options=transport_options(prepared))
     address = _listen(server, options.listen, credentials)
-    operations = Operations(prepared.experiment, observer, peers)
+    operations = Operations(prepared.experiment, observer, peers, resumed)
     try:
         async with operations.offered_by(server, options.metrics, options.table_s) as metrics:
-            with _open_results(prepared, options) as (results, resumed):
+            with Results(options.out, prepared.experiment, resumed) as results:
                 run = TrainingRun(
                     prepared,
                     results,
@@ -149,17 +151,6 @@ def _listen(
             f"--listen {address}: the port is in use, or the address is not this machine's"
         ) from error
     return f"{address.rpartition(':')[0]}:{port}"
-
-
-@contextmanager
-def _open_results(
-    prepared: Prepared, options: ServerOptions
-) -> Iterator[tuple[Results, Checkpoint | None]]:
-    """The results, and the checkpoint from which the run continues."""
-    out, experiment = options.out, prepared.experiment
-    resumed = find_checkpoint(out, prepared, options.resume_from) if options.resume else None
-    with Results(out, experiment, resumed) as results:
-        yield results, resumed
 
 
 async def _wait_for_calls() -> None:

@@ -5,33 +5,17 @@
 
 import asyncio
 import time
-from typing import NamedTuple
 
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
 from comlad.rounds import quorum_shortfall
 from comlad.session import ClosedRound, OpenRound, Session
-from comlad_server._checkpointing import CheckpointWriter, RunTotals
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
 from comlad_server._link import LinkCounter
-from comlad_server._recorder import Recorder
-from comlad_server.checkpoints import Checkpoint, Checkpoints
+from comlad_server._recorder import CheckpointWriter, Recorder
+from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results, versions
-
-# The longest time in seconds until a closed round is recorded, together with those closed since:
-# the code for it is then loaded into the caches of the CPU once, not in every round. A round is
-# recorded after the next broadcast if devices must be told of its checkpoint, or if models are
-# evaluated in a thread.
-_RECORD_S = 0.05
-
-
-class _UnrecordedRound(NamedTuple):
-    """A closed round, and the seconds spent on waiting for replies and on closing it."""
-
-    closed: ClosedRound
-    reply_seconds: float
-    close_seconds: float
 
 
 class TrainingRun:
@@ -69,15 +53,11 @@ class TrainingRun:
         self._transport = transport
         self._resumed = resumed
         self._session = Session(prepared, None if resumed is None else resumed.snapshot)
-        self._totals = RunTotals(self._devices.count)
+        self._totals = ServerTotals(self._devices.count)
         if resumed is not None:
             self._totals.restore(resumed, results.repeated_rounds)
-        self._unrecorded: list[_UnrecordedRound] = []
-        # Closed rounds are recorded after the first broadcast from this time on, or, if there is
-        # none for long, when the timer ends.
-        self._record_at = 0.0
-        self._record_timer: asyncio.TimerHandle | None = None
-        self._has_gap = False  # whether a round could not be recorded
+        # The last round until it is recorded, its seconds of waiting for replies, and of closing.
+        self._closed: tuple[ClosedRound, float, float] | None = None
         self.connections = Connections(self._devices, self._totals, observe, links)
         self._checkpoints = CheckpointWriter(
             checkpoints, results, self._totals, observe, self.connections.send_checkpoints
@@ -168,10 +148,9 @@ class TrainingRun:
             opened = session.open_round(connections.ready_devices if is_drawn else None)
             connections.open(opened)
             await asyncio.sleep(0)  # the broadcasts go out; from here on the devices compute
-            if self._should_record():
-                await self._record()
-                if session.is_over:
-                    return
+            await self._record()
+            if session.is_over:
+                return
             await self._wait_for_replies(opened, started)
             if session.is_over:
                 return
@@ -180,8 +159,7 @@ class TrainingRun:
             if (claims := connections.claims).samples:
                 opened.samples, opened.held_out = dict(claims.samples), dict(claims.held_out)
             closed = session.close_round(opened)
-            seconds = replied - started, time.perf_counter() - replied
-            self._record_soon(_UnrecordedRound(closed, *seconds))
+            self._closed = closed, replied - started, time.perf_counter() - replied
             del opened, closed  # they have the round's model
             connections.run_is_over = session.is_over
 
@@ -229,8 +207,6 @@ class TrainingRun:
             try:
                 async with asyncio.timeout(devices.deadline_s - elapsed) as deadline:
                     while not may_close():
-                        if self._should_record():  # never in a thread, which could be cancelled
-                            await self._record()
                         await connections.wait_for_change()
                         if not connections.ready and replies.shortfall():
                             # Without any connected device the deadline is suspended.
@@ -253,31 +229,13 @@ class TrainingRun:
             may_close, elapsed = has_enough, 0.0
             connections.awaited = set()  # so that `wait_for_change` returns after every reply
 
-    def _record_soon(self, closed: _UnrecordedRound) -> None:
-        if not self._unrecorded:
-            loop = asyncio.get_running_loop()
-            self._record_timer = loop.call_later(_RECORD_S, self.connections.wake)
-            self._record_at = time.perf_counter() + _RECORD_S / 2
-        self._unrecorded.append(closed)
-
-    def _should_record(self) -> bool:
-        """Whether to record all closed rounds now, while the devices compute."""
-        if not self._unrecorded:
-            return False
-        is_urgent = self._recorder.is_slow or self._checkpoints.is_due(self._session.state.round)
-        return is_urgent or time.perf_counter() >= self._record_at
-
     async def _record_all(self) -> None:
         """Write the records of all closed rounds, also if that means to wait for an evaluation."""
         await self._record()
         await self._recorder.finish()
 
     async def _record(self) -> None:
-        """Record all closed rounds that are not recorded yet; after an error none are any more."""
-        if self._record_timer is not None:
-            self._record_timer.cancel()
-        unrecorded, self._unrecorded = self._unrecorded, []
-        while unrecorded and not self._has_gap:
-            self._has_gap = True
-            await self._recorder.add(*unrecorded.pop(0))
-            self._has_gap = False
+        """Record the last closed round, unless that is done."""
+        closed, self._closed = self._closed, None
+        if closed is not None:
+            await self._recorder.add(*closed)

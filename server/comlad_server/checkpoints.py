@@ -9,6 +9,7 @@ therefore complete, even after `kill -9` or a power cut.
 import json
 import os
 import re
+import time
 import zipfile
 import zlib
 from collections.abc import Mapping
@@ -25,18 +26,20 @@ from comlad.config import invalid
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, python_files
 from comlad.problems import Data
+from comlad.runs import ByteCount
 from comlad.session import Snapshot, fixed_settings
 
 __all__ = [
     "Checkpoint",
     "Checkpoints",
+    "ServerTotals",
     "find_checkpoint",
     "has_checkpoint",
     "older_checkpoint_hint",
     "remove_newer_checkpoints",
 ]
 
-_FORMAT = 4
+_FORMAT = 5
 _KEPT = 2
 _HEADER = "header"
 _DIGEST_BYTES = 32
@@ -50,7 +53,7 @@ class Checkpoint:
     Args:
         snapshot: The state of the run.
         rounds_bytes: The size of rounds.jsonl up to this round.
-        totals: The engine's own totals as JSON: `seconds`, and those of the server's `RunTotals`.
+        totals: The engine's own totals as JSON: `seconds`, and those of `ServerTotals`.
         path: The file that it was read from.
     """
 
@@ -58,6 +61,63 @@ class Checkpoint:
     rounds_bytes: int
     totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None
+
+
+class ServerTotals:
+    """Totals of a run that are in no round's record, over all its restarts.
+
+    Args:
+        devices: N.
+    """
+
+    def __init__(self, devices: int) -> None:
+        self.setup = ByteCount(devices)  # bytes outside of rounds
+        self.strangers = 0  # peers that were rejected before they joined
+        self._resumed: list[Mapping[str, int]] = []
+        self._seconds_before = 0.0
+        self._started: float | None = None
+
+    def start_clock(self) -> None:
+        """Count seconds from now on."""
+        self._started = time.perf_counter()
+
+    @property
+    def seconds(self) -> float:
+        """The duration of all rounds."""
+        since = 0.0 if self._started is None else time.perf_counter() - self._started
+        return self._seconds_before + since
+
+    def to_table(self) -> dict[str, Any]:
+        """A JSON object for a checkpoint."""
+        return {
+            "seconds": self.seconds,
+            "setup": self.setup.to_table(),
+            "strangers": self.strangers,
+            "resumed": list(self._resumed),
+        }
+
+    def restore(self, checkpoint: Checkpoint, repeated_rounds: int) -> None:
+        """Continue the totals of a checkpoint.
+
+        Args:
+            checkpoint: One of this server, or of an in-process run, which has only seconds.
+            repeated_rounds: Rounds that were closed after it and are run again.
+        """
+        table = checkpoint.totals
+        self._seconds_before = table["seconds"]
+        if "setup" in table:
+            self.setup.restore(table["setup"])
+        self.strangers = table.get("strangers", 0)
+        restart = {"round": checkpoint.snapshot.round, "again": repeated_rounds}
+        self._resumed = [*table.get("resumed", ()), restart]
+
+    def summary(self) -> dict[str, Any]:
+        """The keys `resumed` and `setup` of summary.json."""
+        setup = {
+            direction: {"tcp": layers.get("tcp")} | {k: n for k, n in layers.items() if k == "link"}
+            for direction, layers in self.setup.totals().items()
+        }
+        return ({"resumed": self._resumed} if self._resumed else {}) | {"setup": setup}
 
 
 class Checkpoints:

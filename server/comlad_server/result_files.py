@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Arrays
-from comlad.runs import RoundRecord
+from comlad.runs import RoundRecord, read_summary
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 
 __all__ = ["Results", "versions", "write_experiment_file"]
@@ -199,9 +199,10 @@ def _can_be_resumed(directory: Path) -> bool:
     if not any((directory / "checkpoints").glob("*.npz")):
         return False
     try:
-        return "stopped" in json.loads((directory / "summary.json").read_text("utf-8"))
-    except (OSError, ValueError):  # the run was killed before it wrote a summary
+        summary = read_summary(directory)
+    except ConfigError:
         return True
+    return summary is None or "stopped" in summary  # None: the run was killed
 
 
 def _write_safetensors(path: Path, arrays: Arrays) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import wait_until
+from cluster import summary_in, wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
 
@@ -91,7 +91,7 @@ def test_trains_with_eight_honest_and_two_byzantine_containers(report: dict[str,
 
 
 def test_gives_the_model_of_an_in_process_run(demo: Path, report: dict[str, Any]) -> None:
-    summary = json.loads((demo / "run" / "summary.json").read_text())
+    summary = summary_in(demo / "run")
 
     assert report["replay"]["equal"]
     assert summary["model_sha256"] == in_process(demo)
@@ -108,7 +108,7 @@ def test_counts_every_layer_of_every_container(report: dict[str, Any]) -> None:
 def test_writes_files_with_the_owner_of_the_directory(demo: Path) -> None:
     owner = demo.stat().st_uid
 
-    assert (demo / "report.png").read_bytes().startswith(b"\x89PNG")
+    assert (demo / "page.html").read_text().startswith("<!doctype html>")
     assert "rejected" in (demo / "report.txt").read_text()
     assert all(path.stat().st_uid == owner for path in demo.rglob("*"))
 

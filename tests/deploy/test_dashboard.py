@@ -7,12 +7,9 @@ from typing import Any
 
 import pytest
 import yaml
-from prometheus_client import CollectorRegistry
-from run_events import CLAIMED, experiment_of, round_event
+from run_events import metric_labels
 
 from comlad_deploy.compose import compose_file
-from comlad_server.operations._prometheus import MetricsCollector
-from comlad_server.operations._tracker import StatusTracker
 
 ROOT = Path(__file__).parents[2]
 METRICS = ROOT / "deploy" / "metrics"
@@ -28,17 +25,7 @@ ADDED = {"instance", "job"}
 @pytest.fixture(scope="module")
 def labels() -> dict[str, set[str]]:
     """The labels of each metric of a server."""
-    tracker = StatusTracker(experiment_of(3))
-    tracker.observe(round_event(0, 3, accuracy=0.5, claimed=CLAIMED))
-    tracker.observe({"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1})
-    tracker.observe({"event": "certificates", "expires": {"server": 2e9}})
-    registry = CollectorRegistry()
-    registry.register(MetricsCollector(tracker))
-    return {
-        sample.name: {*sample.labels, *ADDED}
-        for family in registry.collect()
-        for sample in family.samples
-    }
+    return {name: labels | ADDED for name, labels in metric_labels().items()}
 
 
 def selected(query: str) -> list[tuple[str, set[str]]]:

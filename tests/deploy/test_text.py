@@ -16,7 +16,7 @@ SUMMARY: dict[str, Any] = {
         "up": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
         "down": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
     },
-    "faults": {"refused": 0, "missing": 0, "strangers": 0},
+    "faults": {"rejected": 0, "missing": 0, "stray": 0, "strangers": 0},
     "model_sha256": "00",
 }
 OVERHEAD = {"messages": 3, "grpc_prefix": 15, "http2_frames": 27, "rest": 208}

@@ -34,4 +34,4 @@ def test_gives_the_same_model_and_bytes(
 
     summary = compare_engines(prepared, tmp_path, 3)
 
-    assert summary["faults"]["refused"] == 0
+    assert summary["faults"]["rejected"] == 0

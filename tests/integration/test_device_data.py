@@ -1,19 +1,12 @@
 """Runs in which each device trains on data of its own, which stays with it."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from cluster import (
-    PATIENCE_S,
-    devices,
-    read_rounds,
-    serving,
-    write_experiment_file,
-)
+from cluster import PATIENCE_S, devices, read_rounds, serving, summary_in, write_experiment_file
 from loopback import loopback_server, run_on_loopback
 from numpy.typing import NDArray
 from parity import compare_engines
@@ -99,7 +92,7 @@ def test_the_run_in_one_process_gives_the_same_model(files: Path, changes: dict[
     summary = compare_engines(local(files, **changes), files, per_process=2)
 
     assert summary["loss"]["final"] < summary["loss"]["initial"]
-    assert summary["faults"]["missing"] == summary["faults"]["refused"] == 0
+    assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
 
 
 def found_in(record: bytearray, samples: NDArray[Any]) -> list[str]:
@@ -214,7 +207,7 @@ def test_without_test_samples_nothing_is_evaluated(
     assert "loss      not measured: the server has no test samples" in printed
     assert "the same model, bit for bit" in capsys.readouterr().out
     assert not any({"loss", "accuracy"} & line.keys() for line in read_rounds(files / "out"))
-    assert "loss" not in json.loads((files / "out" / "summary.json").read_text())
+    assert "loss" not in summary_in(files / "out")
 
 
 def test_a_replay_names_devices_whose_data_has_changed(

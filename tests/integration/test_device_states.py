@@ -81,6 +81,6 @@ def test_a_restarted_device_fetches_its_state_from_the_server(tmp_path: Path) ->
     recovered = [record.get("recovered") for record in read_rounds(server.out)]
     assert recovered == [[3] if payload > usual else None for payload in payloads]
     assert recovered.count([3]) == 1
-    assert summary["faults"]["refused"] == 0
+    assert summary["faults"]["rejected"] == 0
     assert summary["loss"]["final"] < summary["loss"]["initial"]
     assert summary["model_sha256"] == replay(experiment, server.out, summary["rounds"])

@@ -1,6 +1,5 @@
 """Rounds continue while the server evaluates a large model, and the results do not depend on it."""
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -11,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, read_rounds
+from cluster import PATIENCE_S, read_rounds, summary_in
 from loopback import run_on_loopback
 from numpy.typing import NDArray
 from samples import small
@@ -84,7 +83,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     while not simulation.session.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
     expected = simulation.session.summary("inprocess", 0.0, {})
-    summary = json.loads((tmp_path / "summary.json").read_text("utf-8"))
+    summary = summary_in(tmp_path)
     for key in ("rounds", "loss", "model_sha256", "stopped"):
         assert summary.get(key) == expected.get(key)
     keys = ("round", "loss", "update_norm")

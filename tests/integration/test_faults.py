@@ -49,7 +49,7 @@ def test_a_run_continues_without_a_killed_device(tmp_path: Path) -> None:
     assert lost > 0
     assert all(record["missing"] == [3] for record in records[lost:])
     missing = summary["rounds"] - lost
-    assert summary["faults"]["by_device"] == {"3": {"missing": missing, "refused": 0}}
+    assert summary["faults"]["by_device"] == {"3": {"missing": missing, "rejected": 0, "stray": 0}}
     # The round in which it died may wait until the deadline; later ones do not wait for it.
     assert sum(record["seconds"] >= DEADLINE_S for record in records) <= 1
 
@@ -71,7 +71,7 @@ def test_a_device_that_reconnects_takes_part_again(tmp_path: Path) -> None:
     records = read_rounds(server.out)
     missing = [record["missing"] for record in records]
     left = missing.index([3])
-    assert not any(record["refused"] for record in records)
+    assert not any(record["rejected"] for record in records)
     assert missing[left : left + 20] == [[3]] * 20
 
 

@@ -1,6 +1,5 @@
 """Runs on a full disk, simulated by a limit on the size of files."""
 
-import json
 import resource
 import sys
 from collections.abc import Iterator
@@ -9,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import read_rounds, write_experiment_file
+from cluster import read_rounds, summary_in, write_experiment_file
 from loopback import loopback_server
 from parity import run_simulated
 
@@ -86,5 +85,5 @@ def test_a_run_that_could_not_write_a_round_can_be_resumed(
     assert 5 < written < 40
     assert [record["round"] for record in read_rounds(out)] == list(range(40))
     uninterrupted = run_simulated(prepare(read_experiment(EXPERIMENT | small)), tmp_path / "whole")
-    summary = json.loads((out / "summary.json").read_text())
+    summary = summary_in(out)
     assert summary["model_sha256"] == uninterrupted["model_sha256"]

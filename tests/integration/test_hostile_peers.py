@@ -56,9 +56,9 @@ ATTACKS = {
 # The lines that the attacks of devices must leave in the log.
 REASONS = {
     "burst": "cut off devices 7: too many messages rejected",
-    "too-large": "rejected message of device 8: a message of 32768 bytes: must be at most",
+    "too-large": "reply of device 8: a message of 32768 bytes: must be at most",
     "too-large-for-grpc": "devices 9 disconnected",  # the reason is gRPC's, which tells the device
-    "endless-chunks": "rejected message of device 10: chunks of",
+    "endless-chunks": "reply of device 10: chunks of",
     "never-reads": "no reply in time from devices 7, 8, 9, 10, 11",
 }
 
@@ -110,7 +110,7 @@ def test_the_run_continues_in_bounded_memory(target: Attacked, kind: str) -> Non
 
     assert most - before < MAX_ADDED_BYTES
     assert all(set(record["missing"]) <= set(BYZANTINE) for record in closed)
-    assert not any(int(refused) in HONEST for record in closed for refused in record["refused"])
+    assert not any(int(rejected) in HONEST for record in closed for rejected in record["rejected"])
 
 
 def is_logged(target: Attacked, kind: str) -> bool:

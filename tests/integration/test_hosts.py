@@ -2,18 +2,18 @@
 
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, run_summary, wait_until, write_experiment_file
+from cluster import PATIENCE_S, run_summary, running, summary_in, wait_until, write_experiment_file
 
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.networks import Network, shaped_network
+from comlad_deploy.processes import device_command, server_command
 
 try:
     check_requirements()
@@ -53,16 +53,15 @@ class Cluster:
         self.network, self._stack, self._keys = network, stack, keys
         self._log = stack.enter_context((directory / "log").open("w"))
 
-    def server(self, *options: object) -> subprocess.Popen[bytes]:
-        words = ["--experiment", self.file, "--out", self.out, "--listen", "0.0.0.0:5757"]
-        words += ["--resume", "--checkpoint-every", 10, *options]
-        return self._start(self.network.on_server(self._program("comlad_server", *words)))
+    def server(self, *options: str) -> subprocess.Popen[str]:
+        words = ["--listen", "0.0.0.0:5757", "--resume", "--checkpoint-every", "10", *options]
+        return self._start(self.network.on_server(server_command(self.file, self.out, words)))
 
-    def device(self, index: int) -> subprocess.Popen[bytes]:
+    def device(self, index: int) -> subprocess.Popen[str]:
         attack = ["--attack", "sign-flip"] if index == 2 else []
         program = "comlad_device.byzantine" if attack else "comlad_device"
         address = f"{self.network.server_host(index)}:5757"
-        command = self._program(program, "--server", address, *attack, "--device", index)
+        command = device_command(program, address, [*attack, "--device", str(index)])
         return self._start(self.network.on_device(index, command))
 
     def rounds(self) -> list[dict[str, Any]]:
@@ -85,14 +84,9 @@ class Cluster:
     def log(self) -> str:
         return Path(self._log.name).read_text()
 
-    def _program(self, module: str, *words: object) -> list[str]:
-        return [sys.executable, "-m", module, "--keys", str(self._keys), *map(str, words)]
-
-    def _start(self, command: list[str]) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=self._log)
-        self._stack.callback(process.wait)
-        self._stack.callback(process.kill)
-        return process
+    def _start(self, command: list[str]) -> subprocess.Popen[str]:
+        process = running(command, self._keys, stdout=self._log, stderr=self._log)
+        return self._stack.enter_context(process)
 
 
 @pytest.fixture
@@ -125,13 +119,13 @@ def test_a_run_survives_cut_links_and_killed_programs(cluster: Cluster) -> None:
     statuses = [process.wait(PATIENCE_S) for process in (server, *devices.values())]
 
     assert statuses == [0] * 4, cluster.log()
-    summary = json.loads((cluster.out / "summary.json").read_text())
+    summary = summary_in(cluster.out)
     missing = [device for record in cluster.rounds() for device in record["missing"]]
     assert summary["transport"] == "mtls"
     assert len(summary["resumed"]) == 1
     assert {0, 1} <= set(missing)
     assert missing.count(0) > 5
-    assert not any(record["refused"] for record in cluster.rounds())
+    assert not any(record["rejected"] for record in cluster.rounds())
     assert cluster.rounds()[-1]["missing"] == []
     replayed = run_summary(
         *(cluster.file, cluster.out.parent / "replayed", "--engine", "inprocess"),

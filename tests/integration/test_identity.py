@@ -271,7 +271,7 @@ class TestSeveralConnectionsWithOneKey:
         assert ended.value.details() == "a newer connection with the same key took its place"
         assert second.status == grpc.StatusCode.ALREADY_EXISTS.value[0]
         assert [record["missing"] for record in read_rounds(server.out)] == [[], []]
-        assert summary["faults"]["by_device"] == {"0": {"missing": 0, "refused": 1}}
+        assert summary["faults"]["by_device"] == {"0": {"missing": 0, "rejected": 0, "stray": 1}}
 
     def test_leave_the_newest_client_running(self, waiting: LoopbackServer, keys: Path) -> None:
         joined = waiting.count("ready")

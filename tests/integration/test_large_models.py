@@ -27,7 +27,7 @@ def test_both_engines_give_the_same_model_and_bytes(tmp_path: Path) -> None:
     summary = compare_engines(prepare(read_experiment(EXPERIMENT)), tmp_path, per_process=2)
 
     assert summary["loss"]["final"] < summary["loss"]["initial"]
-    assert summary["faults"]["missing"] == summary["faults"]["refused"] == 0
+    assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
     # Chunks add a thousandth at most.
     for layers in summary["bytes"].values():
         assert layers["payload"] < layers["message"] < 1.001 * layers["payload"]

@@ -80,7 +80,7 @@ def test_rejects_replies_with_invalid_vectors(tmp_path: Path) -> None:
         assert rejections[kind].status == grpc.StatusCode[status].value[0], kind
         assert rejections[kind].slot == 0
     assert_faults(summary, len(INVALID))
-    assert all(list(record["refused"]) == [str(BYZANTINE)] for record in read_rounds(server.out))
+    assert all(list(record["rejected"]) == [str(BYZANTINE)] for record in read_rounds(server.out))
     assert summary["loss"]["final"] < summary["loss"]["initial"]
 
 
@@ -120,8 +120,8 @@ def test_accepts_a_reply_after_misaddressed_ones(tmp_path: Path) -> None:
 
     for kind, (_, _, status) in MISADDRESSED.items():
         assert rejections[kind].status == grpc.StatusCode[status].value[0], kind
-    assert_faults(summary, len(MISADDRESSED))
-    assert all(not record["refused"] for record in read_rounds(server.out))
+    assert_faults(summary, stray=len(MISADDRESSED))
+    assert all(not record["rejected"] for record in read_rounds(server.out))
 
 
 def test_continues_if_grpc_rejects_a_message(tmp_path: Path) -> None:
@@ -140,7 +140,9 @@ def test_continues_if_grpc_rejects_a_message(tmp_path: Path) -> None:
 
     assert error.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert summary["rounds"] == 3
-    assert summary["faults"]["by_device"] == {str(BYZANTINE): {"missing": 3, "refused": 0}}
+    assert summary["faults"]["by_device"] == {
+        str(BYZANTINE): {"missing": 3, "rejected": 0, "stray": 0}
+    }
 
 
 def test_accepts_the_first_of_two_replies(tmp_path: Path) -> None:
@@ -158,7 +160,7 @@ def test_accepts_the_first_of_two_replies(tmp_path: Path) -> None:
             summary = server.finish()
 
     assert rejection.status == grpc.StatusCode.ALREADY_EXISTS.value[0]
-    assert_faults(summary, 1)
+    assert_faults(summary, stray=1)
 
 
 def test_ends_the_stream_of_a_device_that_is_rejected_too_often(tmp_path: Path) -> None:
@@ -178,7 +180,7 @@ def test_ends_the_stream_of_a_device_that_is_rejected_too_often(tmp_path: Path) 
 
     assert error.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert summary["rounds"] == 3
-    assert summary["faults"]["by_device"][str(BYZANTINE)]["refused"] > 1
+    assert summary["faults"]["by_device"][str(BYZANTINE)]["stray"] > 1
 
 
 NOT_JOINED = {
@@ -212,7 +214,8 @@ def test_ends_streams_that_do_not_join_correctly(tmp_path: Path) -> None:
         assert reason, kind
     assert summary["faults"] == {
         "missing": 0,
-        "refused": 0,
+        "rejected": 0,
+        "stray": 0,
         "strangers": len(NOT_JOINED),
         "by_device": {},
     }
@@ -234,10 +237,6 @@ def consume(byzantine: Stranger) -> None:
         byzantine.read()
 
 
-def assert_faults(summary: dict[str, Any], count: int) -> None:
-    assert summary["faults"] == {
-        "missing": 0,
-        "refused": count,
-        "strangers": 0,
-        "by_device": {str(BYZANTINE): {"missing": 0, "refused": count}},
-    }
+def assert_faults(summary: dict[str, Any], rejected: int = 0, stray: int = 0) -> None:
+    faults = {"missing": 0, "rejected": rejected, "stray": stray}
+    assert summary["faults"] == faults | {"strangers": 0, "by_device": {str(BYZANTINE): faults}}

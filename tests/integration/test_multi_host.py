@@ -1,13 +1,12 @@
 """The commands of docs/multi-host.md, each host a directory of this machine."""
 
-import json
 import re
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import free_address
+from cluster import free_address, summary_in
 from page_hosts import complete, follow, make_hosts
 
 pytestmark = pytest.mark.integration
@@ -44,7 +43,7 @@ def test_the_steps_give_a_result(hosts: Path) -> None:
     with follow(hosts, *result, port) as process:
         output = complete(process)
 
-    summary = json.loads((hosts / "home" / "out" / "summary.json").read_text())
+    summary = summary_in(hosts / "home" / "out")
     assert summary["transport"] == "mtls"
     assert summary["rounds"] == 20
     assert summary["loss"]["final"] < summary["loss"]["initial"]

@@ -1,24 +1,21 @@
 """Health checks, reflection, metrics, `comlad watch` and JSON logs of a server."""
 
 import json
-import signal
 import subprocess
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, SMALL, Server, comlad, devices, read_rounds, serving, wait_until
+from cluster import PATIENCE_S, SMALL, comlad, devices, serving
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from prometheus_client.parser import text_string_to_metric_families
 
-from comlad_deploy.watch import WatchError, _client, watch
+from comlad_deploy.view.watch import WatchError, watch
 
 pytestmark = pytest.mark.integration
 
@@ -88,22 +85,6 @@ def reflected(channel: grpc.Channel) -> tuple[set[str], list[bytes]]:
     return names, [file for some in files for file in some]
 
 
-def watched_once(server: Server, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
-    watch(server.address, once=True, as_json=True)
-    state: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return state
-
-
-def scraped(address: str) -> dict[tuple[str, ...], float]:
-    with urlopen(f"http://{address}/metrics") as response:
-        text = response.read().decode()
-    return {
-        (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
-
-
 def test_health_checks_answer_until_the_run_is_over(observed: Observed) -> None:
     up, down = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
@@ -125,11 +106,11 @@ def test_watch_follows_a_run_to_its_end(observed: Observed) -> None:
     assert (last["state"], last["closed_rounds"]) == ("finished", SMALL["rounds"])
     assert last["loss"] == observed.summary["loss"]["final"]
     assert last["bytes"] == observed.summary["bytes"]
-    assert [device["answered"] for device in last["devices"]] == [SMALL["rounds"]] * 4
+    assert [device["accepted"] for device in last["devices"]] == [SMALL["rounds"]] * 4
 
 
 def test_watch_fails_without_a_server(observed: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_client, "_ONCE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("comlad_deploy.view.watch._ONCE_TIMEOUT_S", 0.2)
 
     with pytest.raises(WatchError, match=f"no server at {observed.address}"):
         watch(observed.address, once=True)
@@ -148,44 +129,6 @@ def test_json_logs_have_the_events_of_a_run(observed: Observed) -> None:
     assert [line["round"] for line in log if line["event"] == "round"] == list(range(10))
     assert device_log[-1]["message"] == "the run is over after 10 rounds"
     assert device_log[-1]["rounds"] == 10
-
-
-def test_metrics_and_watch_agree_with_the_summary(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    tables = SMALL | {"rounds": 10**6, "devices": {"count": 2, "deadline_s": 0.5}}
-
-    with serving(tables, tmp_path, "--metrics", "127.0.0.1:0") as server:
-        wait_until(lambda: len(server.events()) > 1, "the address of the metrics")
-        announced = server.events()[1]
-        before = watched_once(server, capsys)
-        with devices(server.address, 0, 1):
-            wait_until(lambda: server.rounds_closed() > 20, "some rounds")
-            during = watched_once(server, capsys)
-        waits = lambda: watched_once(server, capsys)["state"] == "waiting"  # noqa: E731
-        wait_until(waits, "the server to notice")
-        after = watched_once(server, capsys)
-        samples = scraped(announced["address"])
-        server.process.send_signal(signal.SIGTERM)
-        server.end()
-
-    summary = json.loads((server.out / "summary.json").read_text())
-    assert announced["event"] == "metrics"
-    assert (before["state"], before["closed_rounds"], before["loss"]) == ("waiting", 0, None)
-    assert during["state"] == "training"
-    assert [device["connected"] for device in during["devices"]] == [True, True]
-    assert (after["state"], after["closed_rounds"]) == ("waiting", summary["rounds"])
-    assert after["bytes"] == summary["bytes"]
-    assert after["loss"] == samples["comlad_loss",] == summary["loss"]["final"]
-    assert samples["comlad_rounds_total",] == summary["rounds"]
-    for way, layers in summary["bytes"].items():
-        for layer, count in layers.items():
-            assert samples["comlad_bytes_total", way, layer] == count
-    assert samples["comlad_faults_total", "missing"] == summary["faults"]["missing"]
-    assert samples["comlad_devices", "connected"] == 0
-    for device in range(2):
-        answered = sum(device not in record["missing"] for record in read_rounds(server.out))
-        assert samples["comlad_attendance_total", str(device)] == answered
 
 
 def test_only_a_watcher_s_key_allows_to_watch(

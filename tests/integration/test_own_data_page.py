@@ -1,13 +1,12 @@
 """The commands and the claims of docs/own-data.md."""
 
-import json
 import re
 from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
 import pytest
-from cluster import free_address
+from cluster import free_address, summary_in
 from numpy.typing import NDArray
 from page_hosts import complete, follow, make_hosts
 
@@ -44,7 +43,7 @@ def test_the_steps_give_a_model(tmp_path: Path) -> None:
         complete(process)
 
     networked, together, alone = (
-        json.loads((tmp_path / directory / "summary.json").read_text())
+        summary_in(tmp_path / directory)
         for directory in ("server/out", "home/out/together", "home/out/alone")
     )
     assert networked["transport"] == "mtls"

@@ -77,7 +77,7 @@ def test_processes_give_the_results_of_the_simulation(
 
     assert_same_run(tmp_path / "networked", tmp_path / "simulated")
     assert (networked["engine"], simulated["engine"]) == ("processes", "inprocess")
-    assert networked["faults"]["missing"] == networked["faults"]["refused"] == 0
+    assert networked["faults"]["missing"] == networked["faults"]["rejected"] == 0
 
 
 @pytest.mark.long
@@ -182,7 +182,7 @@ def test_loopback_gives_the_results_of_the_simulation(
 
     summary = compare_engines(prepared(tables | biased), tmp_path, 2)
 
-    assert summary["faults"]["missing"] == summary["faults"]["refused"] == 0
+    assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
 
 
 @pytest.mark.parametrize(
@@ -241,5 +241,5 @@ def test_an_attack_program_needs_only_the_proto_files(tmp_path: Path) -> None:
 
     summary = run_as_processes(prepared(tables), tmp_path, 2)
 
-    assert summary["faults"]["refused"] == summary["faults"]["missing"] == 0
+    assert summary["faults"]["rejected"] == summary["faults"]["missing"] == 0
     assert summary["loss"]["final"] > 1e60

@@ -11,7 +11,15 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster import PATIENCE_S, SMALL, devices, run_comlad, serving, write_experiment_file
+from cluster import (
+    PATIENCE_S,
+    SMALL,
+    devices,
+    run_comlad,
+    serving,
+    summary_in,
+    write_experiment_file,
+)
 
 from comlad_deploy.cli import main as deploy
 from comlad_device.byzantine import main as byzantine
@@ -327,7 +335,7 @@ def test_a_diverged_run_fails_and_keeps_its_results(
     with pytest.raises(SystemExit) as caught:
         deploy(["run", str(file), "--out", str(out), "--engine", "inprocess"])
 
-    summary = json.loads((out / "summary.json").read_text())
+    summary = summary_in(out)
     assert caught.value.code == 1
     assert "diverged" in capsys.readouterr().err
     assert summary["stopped"].startswith("diverged")

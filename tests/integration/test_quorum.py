@@ -118,7 +118,7 @@ def test_rejected_replies_do_not_use_up_the_rounds(tmp_path: Path) -> None:
         server.finish()
 
     records = read_rounds(server.out)
-    assert [[*record["refused"]] for record in records] == [["1"]] * 2
+    assert [[*record["rejected"]] for record in records] == [["1"]] * 2
     assert min(record["seconds"] for record in records) > 0.9 * DEADLINE_S
 
 
@@ -194,7 +194,7 @@ def test_a_run_with_rejected_replies_is_replayed(tmp_path: Path) -> None:
 
     records = read_rounds(server.out)
     assert [record["missing"] for record in records] == [[], [], [], [4]]
-    assert [list(record["refused"]) for record in records] == [["4"], ["4"], ["4"], []]
+    assert [list(record["rejected"]) for record in records] == [["4"], ["4"], ["4"], []]
     assert summary["model_sha256"] == replay(experiment, server.out, 4)
 
 
@@ -220,7 +220,7 @@ def test_a_suspended_device_process_takes_part_again(tmp_path: Path) -> None:
         assert process.poll() is None
 
     records = read_rounds(server.out)
-    assert not any(record["refused"] for record in records)
+    assert not any(record["rejected"] for record in records)
     late = [reason for record in records for _, reason in record.get("stray", ())]
     assert all("a reply to round" in reason for reason in late)
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))

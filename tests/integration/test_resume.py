@@ -1,6 +1,5 @@
 """Runs that are stopped or killed, and then resumed, give the model of an uninterrupted run."""
 
-import json
 import shutil
 import signal
 import subprocess
@@ -20,6 +19,7 @@ from cluster import (
     free_address,
     read_rounds,
     serving,
+    summary_in,
     wait_until,
     write_experiment_file,
 )
@@ -222,7 +222,7 @@ def test_an_interrupted_command_can_be_resumed(
 
     process.send_signal(number)
     _, errors = process.communicate(timeout=PATIENCE_S)
-    stopped = json.loads((out / "summary.json").read_text())
+    stopped = summary_in(out)
     longer = prepared(BASE, stopped["rounds"] + 10)
     summary = run(longer, out, engine, resume=True)
 

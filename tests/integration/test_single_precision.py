@@ -85,7 +85,7 @@ def test_loopback_gives_the_results_of_the_simulation(
 ) -> None:
     summary = compare_engines(prepared(**tables), tmp_path, 2)
 
-    assert summary["faults"]["refused"] == 0
+    assert summary["faults"]["rejected"] == 0
     assert summary["loss"]["final"] < summary["loss"]["initial"]
 
 

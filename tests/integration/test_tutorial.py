@@ -9,7 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from cluster import free_address
+from cluster import free_address, summary_in
 from command_lines import commands_in
 from document_text import code_blocks, files_in
 from parity import run_simulated
@@ -78,8 +78,7 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
     assert all(list((directory / out).glob("*.json")) for out in outs)
     if "model_sha256" in script:
         digests = [
-            json.loads((directory / out / "summary.json").read_text())["model_sha256"]
-            for out in ("out/by-hand", "out/digits")
+            summary_in(directory / out)["model_sha256"] for out in ("out/by-hand", "out/digits")
         ]
         assert digests[0] == digests[1]
     for block in code_blocks(PAGES[path], "python") if path.endswith("network.md") else []:

@@ -216,7 +216,7 @@ class TestUnsuitableCheckpoint:
             patch.setattr("comlad_server.checkpoints._FORMAT", 7)
             save(tmp_path, 2)
 
-        assert "has format 7: this version of comlad reads 4" in error_of(tmp_path)
+        assert "has format 7: this version of comlad reads 5" in error_of(tmp_path)
 
     @pytest.mark.parametrize("content", [b"", b"PK\3\4", b"\x93NUMPY", b"{}", bytes(4096)])
     def test_that_is_another_file_is_rejected(self, tmp_path: Path, content: bytes) -> None:

@@ -14,9 +14,9 @@ from comlad.errors import MessageError, Status
 from comlad.experiment import Devices
 from comlad.runs import Direction, Layer
 from comlad.session import OpenRound, Session
-from comlad_server._checkpointing import RunTotals
 from comlad_server._connections import Connections
 from comlad_server._stream import Stream
+from comlad_server.checkpoints import ServerTotals
 
 STATE = {"estimate": np.arange(6.0)}  # of device 3
 PEER = "ipv4:127.0.0.1:1234"
@@ -27,7 +27,7 @@ async def write(_: bytes) -> None: ...
 
 def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
     """A round that is open to a stream for each of these groups, all on one connection."""
-    connections = Connections(Devices(5), RunTotals(5), lambda _: None)
+    connections = Connections(Devices(5), ServerTotals(5), lambda _: None)
     streams = [Stream(group, write, PEER) for group in groups]
     for stream in streams:
         connections.join(stream)

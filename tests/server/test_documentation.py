@@ -3,27 +3,15 @@
 import re
 from pathlib import Path
 
-from prometheus_client import CollectorRegistry
-from run_events import CLAIMED, experiment_of, round_event
+from run_events import metric_labels
 
 from comlad_server import _events
-from comlad_server.operations._prometheus import MetricsCollector
-from comlad_server.operations._tracker import StatusTracker
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations.md").read_text("utf-8")
 
 
 def test_has_all_metrics() -> None:
-    tracker = StatusTracker(experiment_of(3))
-    tracker.observe(round_event(0, 3, accuracy=0.5, claimed=CLAIMED))
-    tracker.observe({"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1})
-    tracker.observe({"event": "certificates", "expires": {"server": 2e9}})
-    registry = CollectorRegistry()
-    registry.register(MetricsCollector(tracker))
-
-    samples = {sample.name for family in registry.collect() for sample in family.samples}
-
-    assert set(re.findall(r"`(comlad_[a-z_]+)`", PAGE)) == samples
+    assert set(re.findall(r"`(comlad_[a-z_]+)`", PAGE)) == metric_labels().keys()
 
 
 def test_has_all_events() -> None:

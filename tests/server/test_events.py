@@ -3,8 +3,9 @@ import json
 import pytest
 from run_events import Event, round_event
 
+from comlad.runs import printable
 from comlad_server import _events
-from comlad_server._events import event_printer, fan_out, printable
+from comlad_server._events import event_printer, fan_out
 
 EVENT: Event = {"event": "started", "round": 0}
 

@@ -6,8 +6,8 @@ from run_events import Event, round_event
 from comlad_server.operations._log import EventLog
 
 
-def rejected(round: int, device: int, reason: str = "too many bytes") -> Event:
-    return {"event": "refused", "round": round, "device": device, "reason": reason}
+def stray(round: int, device: int, reason: str = "too many bytes") -> Event:
+    return {"event": "stray", "round": round, "device": device, "reason": reason}
 
 
 @pytest.fixture
@@ -48,7 +48,8 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
             "WARNING",
             "cut off devices 1: {x}�[1m",
         ),
-        (rejected(0, 1), "WARNING", "rejected message of device 1: too many bytes"),
+        (stray(0, 1, "NaN") | {"event": "rejected"}, "WARNING", "rejected reply of device 1: NaN"),
+        (stray(0, 1), "WARNING", "stray reply of device 1: too many bytes"),
         (
             {"event": "repeated", "round": 4, "reason": "round 4: no device replied", "left": 9},
             "WARNING",
@@ -78,20 +79,22 @@ def test_ignores_unknown_events(lines: pytest.LogCaptureFixture) -> None:
     assert not lines.records
 
 
-def test_writes_two_lines_for_many_rejections_in_a_round(lines: pytest.LogCaptureFixture) -> None:
+def test_writes_two_lines_for_many_stray_replies_in_a_round(
+    lines: pytest.LogCaptureFixture,
+) -> None:
     log = EventLog(2)
 
     for _ in range(1000):
-        log.observe(rejected(5, 1))
-    log.observe(rejected(5, 0))
+        log.observe(stray(5, 1))
+    log.observe(stray(5, 0))
     log.observe(round_event(5, 2))
-    log.observe(rejected(6, 1))
+    log.observe(stray(6, 1))
 
-    assert [line for line in lines.messages if "rejected" in line] == [
-        "rejected message of device 1: too many bytes",
-        "rejected message of device 0: too many bytes",
-        "rejected 1000 messages of device 1 in round 5",
-        "rejected message of device 1: too many bytes",
+    assert [line for line in lines.messages if "stray" in line] == [
+        "stray reply of device 1: too many bytes",
+        "stray reply of device 0: too many bytes",
+        "1000 stray replies of device 1 in round 5",
+        "stray reply of device 1: too many bytes",
     ]
 
 

@@ -6,8 +6,7 @@ from urllib.request import urlopen
 
 import pytest
 from prometheus_client import start_http_server
-from prometheus_client.parser import text_string_to_metric_families
-from run_events import CLAIMED, experiment_of, round_event
+from run_events import CLAIMED, experiment_of, round_event, scraped
 
 from comlad.errors import ConfigError
 from comlad_server.operations import _prometheus
@@ -15,24 +14,17 @@ from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
 
 
-def scraped(tracker: StatusTracker) -> dict[tuple[str, ...], float]:
-    """All samples by name and label values, read over HTTP."""
+def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:
     with serve_metrics("127.0.0.1:0", tracker, lambda: True) as address:
-        with urlopen(f"http://{address}/metrics") as response:
-            text = response.read().decode()
-    return {
-        (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
+        return scraped(address)
 
 
 def test_have_what_devices_claim() -> None:
     tracker = StatusTracker(experiment_of(3))
-    before = scraped(tracker)
+    before = samples_of(tracker)
     tracker.observe(round_event(0, 3, claimed=CLAIMED))
 
-    samples = scraped(tracker)
+    samples = samples_of(tracker)
 
     assert {name: value for name, value in samples.items() if "claimed" in name[0]} == {
         ("comlad_claimed_samples", "1"): 1e12,
@@ -50,7 +42,7 @@ def test_have_the_numbers_of_the_run() -> None:
     tracker.observe(round_event(1, 2, missing=[1], accuracy=0.25))
     tracker.observe({"event": "checkpoint", "round": 2, "file": "f", "seconds": 0.1})
 
-    samples = scraped(tracker)
+    samples = samples_of(tracker)
 
     assert samples == {
         ("comlad_rounds_total",): 2,
@@ -58,7 +50,7 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_loss",): 0.5,
         ("comlad_accuracy",): 0.25,
         ("comlad_checkpoint_round",): 2,
-        ("comlad_round_seconds_total", "answers"): 0.16,
+        ("comlad_round_seconds_total", "replies"): 0.16,
         ("comlad_round_seconds_total", "close"): 0.04,
         ("comlad_round_seconds_total", "record"): 0.02,
         ("comlad_bytes_total", "up", "payload"): 400,
@@ -66,7 +58,7 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_bytes_total", "down", "payload"): 4000,
         ("comlad_bytes_total", "down", "message"): 4800,
         ("comlad_faults_total", "missing"): 1,
-        ("comlad_faults_total", "refused"): 0,
+        ("comlad_faults_total", "rejected"): 0,
         ("comlad_faults_total", "stray"): 0,
         ("comlad_faults_total", "stranger"): 0,
         ("comlad_faults_total", "cut_off"): 0,
@@ -80,7 +72,7 @@ def test_have_the_numbers_of_the_run() -> None:
 
 
 def test_leave_out_unknown_numbers() -> None:
-    names = {name for name, *_ in scraped(StatusTracker(experiment_of(1)))}
+    names = {name for name, *_ in samples_of(StatusTracker(experiment_of(1)))}
 
     assert "comlad_rounds_total" in names
     assert not names & {"comlad_loss", "comlad_accuracy", "comlad_checkpoint_round"}

@@ -1,17 +1,17 @@
 import asyncio
+import json
 from typing import Any, cast
 
 import grpc
 import pytest
 from http2 import Connection, framed
-from run_events import CLAIMED, experiment_of, round_event
+from run_events import experiment_of, round_event
 
+from comlad.runs import RunState, RunStatus
 from comlad.v1 import watch_pb2 as pb
-from comlad_deploy.watch import status_as_json
 from comlad_server._peers import Peers
 from comlad_server.operations import _services
-from comlad_server.operations._services import WatchService, encode_status
-from comlad_server.operations._status import FAULTS, PHASES, RunState
+from comlad_server.operations._services import WatchService
 from comlad_server.operations._tracker import StatusTracker
 
 
@@ -19,7 +19,7 @@ class Watcher:
     """A call of Watch without a connection. With `reads=False` it takes one message only."""
 
     def __init__(self, reads: bool = True) -> None:
-        self.received: list[pb.WatchResponse] = []
+        self.received: list[RunStatus] = []
         self.code: grpc.StatusCode | None = None
         self._reads = asyncio.Event()
         if reads:
@@ -29,7 +29,8 @@ class Watcher:
         return {"transport_security_type": [b"insecure"]}
 
     async def write(self, message: bytes) -> None:
-        self.received.append(pb.WatchResponse.FromString(message))
+        text = pb.WatchResponse.FromString(message).json
+        self.received.append(RunStatus.from_json(json.loads(text)))
         await self._reads.wait()
 
     async def abort(self, code: grpc.StatusCode, details: str) -> None:
@@ -57,8 +58,9 @@ def test_sends_the_status_at_once_and_after_the_run() -> None:
         await call
 
         first, last = watcher.received
-        assert (first.state, first.closed_rounds) == (pb.RUN_STATE_WAITING, 0)
-        assert (last.state, last.closed_rounds) == (pb.RUN_STATE_FINISHED, 1)
+        assert (first.state, first.closed_rounds) == (RunState.WAITING, 0)
+        assert (last.state, last.closed_rounds) == (RunState.FINISHED, 1)
+        assert last == tracker.status()
 
     asyncio.run(run())
 
@@ -121,33 +123,6 @@ def test_rejects_a_seventeenth_watcher() -> None:
         await service.end()
 
     asyncio.run(run())
-
-
-def test_a_message_has_the_whole_status() -> None:
-    tracker = StatusTracker(experiment_of(2), clock=iter(range(100)).__next__)
-    tracker.observe({"event": "ready", "devices": [0], "peer": "ipv4:127.0.0.1:1"})
-    tracker.observe({"event": "started", "round": 0})
-    tracker.observe(round_event(0, 2, {"payload": 1, "message": 2, "tcp": 3}, accuracy=0.5))
-    tracker.observe(round_event(1, 2, {"payload": 1, "message": 2, "tcp": 3}, missing=[1]))
-    replies = {"distance": [None, 0.5], "seconds": [0.25, 0.125]}
-    tracker.observe(round_event(2, 2, {"payload": 1, "message": 2, "tcp": 3}, claimed=CLAIMED))
-    tracker.observe(round_event(3, 2, {"payload": 1, "message": 2, "tcp": 3}, replies=replies))
-    tracker.observe({"event": "refused", "round": 2, "device": 0, "reason": "too many bytes"})
-    tracker.observe({"event": "certificates", "expires": {"server": 1.8e9, "device-0": 1.7e9}})
-    status = tracker.status()
-
-    decoded = status_as_json(pb.WatchResponse.FromString(encode_status(status)))
-
-    assert decoded == status.to_json()
-
-
-def test_the_proto_has_all_states_faults_and_phases() -> None:
-    names = pb.RunState.DESCRIPTOR.values_by_name
-    states = {name.removeprefix("RUN_STATE_").lower() for name in names}
-
-    assert states == {*RunState} | {"unspecified"}
-    assert tuple(pb.FaultCounts.DESCRIPTOR.fields_by_name) == FAULTS
-    assert tuple(pb.PhaseSeconds.DESCRIPTOR.fields_by_name) == PHASES
 
 
 def test_a_watcher_does_not_wait_behind_the_calls_of_devices() -> None:

@@ -1,4 +1,7 @@
-"""The bytes of a run by device and layer, the record of each round, and the summary."""
+"""A run as data: the record of each round, their totals, and the status and summary made of these.
+
+`RunReader` reads them from a run's directory; `comlad_server` writes the files.
+"""
 
 from comlad.runs._bytes import (
     ByteCount,
@@ -10,44 +13,53 @@ from comlad.runs._bytes import (
     Traffic,
     alike_streams,
 )
-from comlad.runs._claims import ClaimedMetrics, LatestClaims
-from comlad.runs._metrics import Estimates, Metrics, evaluate_model, metrics_from_json
+from comlad.runs._device_table import BYTE_UNITS, device_table
+from comlad.runs._metrics import Estimates, Metrics, evaluate_model, finite, metrics_from_json
+from comlad.runs._reader import RunReader, read_summary, reading
 from comlad.runs._records import (
     Attendance,
+    ClaimedMetrics,
+    ReplyMeasures,
     RoundRecord,
-    accepted_devices,
+    measure_replies,
     read_attendance,
-    read_records,
-    record_round,
-    reporting_devices,
 )
-from comlad.runs._replies import ReplyMeasures, measure_replies
-from comlad.runs._summary import RunSummary, model_sha256
+from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
+from comlad.runs._summary import model_sha256, summarise
+from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals
 
 __all__ = [
+    "BYTE_UNITS",
+    "FAULTS",
+    "REPLY_KINDS",
     "Attendance",
     "ByteCount",
     "Bytes",
     "ClaimedMetrics",
     "DeviceBytes",
+    "DeviceStatus",
     "Direction",
     "Estimates",
-    "LatestClaims",
     "Layer",
     "MessagePart",
     "Metrics",
     "ReplyMeasures",
     "RoundRecord",
-    "RunSummary",
+    "RunReader",
+    "RunState",
+    "RunStatus",
+    "Totals",
     "Traffic",
-    "accepted_devices",
     "alike_streams",
+    "device_table",
     "evaluate_model",
+    "finite",
     "measure_replies",
     "metrics_from_json",
     "model_sha256",
+    "printable",
     "read_attendance",
-    "read_records",
-    "record_round",
-    "reporting_devices",
+    "read_summary",
+    "reading",
+    "summarise",
 ]

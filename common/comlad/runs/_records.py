@@ -1,16 +1,42 @@
 """The record of a round, and its line in rounds.jsonl."""
 
 import json
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any
+import math
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError
-from comlad.rounds import Outcome
-from comlad.runs._bytes import ByteCount, Bytes, DeviceBytes
-from comlad.runs._claims import ClaimedMetrics
+from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, finite, metrics_from_json, metrics_to_json
-from comlad.runs._replies import ReplyMeasures
+
+# By name, a number for each device, or None if its reply was not accepted. "distance": how far its
+# vector lay from the aggregate, ‖v_i − g_t‖; None also on overflow. "seconds": from the broadcast
+# until the reply was received. A name is absent if nothing was measured.
+ReplyMeasures = Mapping[str, list[float | None]]
+
+
+class ClaimedMetrics(NamedTuple):
+    """Metrics that a device claims to have measured on samples that it holds out of its own.
+
+    Args:
+        device: The id of the device.
+        round: t, if they are those of x_t.
+        loss: None if it is not finite.
+        accuracy: None if the labels are numbers.
+    """
+
+    device: int
+    round: int
+    loss: float | None
+    accuracy: float | None = None
+
+    def to_json(self) -> dict[str, Any]:
+        """A JSON object; the accuracy only if there is one."""
+        claimed = self._asdict()
+        if self.accuracy is None:
+            del claimed["accuracy"]
+        return claimed
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +61,10 @@ class Attendance:
     held_out: Mapping[int, int] = field(default_factory=dict)
     participants: tuple[int, ...] | None = None
 
-    def not_accepted(self, count: int) -> set[int]:
-        """The ids of all devices, of `count`, without an accepted reply, asked or not."""
-        others = set[int]()
-        if self.participants is not None:
-            others = set(range(count)).difference(self.participants)
-        return others | self.missing | self.rejected.keys()
+    def accepted(self, count: int) -> set[int]:
+        """The ids of the devices, of `count`, whose reply was accepted."""
+        asked = range(count) if self.participants is None else self.participants
+        return set(asked).difference(self.missing, self.rejected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +80,15 @@ class RoundRecord:
         metrics: The metrics of x_{t+1} by name, such as "loss" and "accuracy", or None for one that
             is not finite; empty if the model was not evaluated after this round.
         stream_bytes: The bytes that devices of one stream share.
+        framing: The number of messages, frames and packets by direction; empty without tcp bytes.
         replies: Measurements of each device's reply; empty if they were not measured.
         skipped: Why the model did not change; None if it did.
         decode_failed: Whether the gradient code could not be decoded.
         suspects: Ids of devices that the gradient code found to be Byzantine.
-        stray: Device id and reason of rejected messages that did not answer this round.
+        stray: Device id and reason of each message that was no first reply to this round.
         seconds: The duration, from the broadcast to the new model.
+        phases: A server's seconds of waiting for "replies", to "close" the round, and to "record"
+            it, which includes the evaluation; empty in process.
         claimed: Metrics that devices claimed since the record before.
     """
 
@@ -72,17 +99,24 @@ class RoundRecord:
     device_bytes: DeviceBytes
     metrics: Metrics = field(default_factory=dict)
     stream_bytes: list[dict[str, Any]] = field(default_factory=list)
+    framing: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     replies: ReplyMeasures = field(default_factory=dict)
     skipped: str | None = None
     decode_failed: bool = False
     suspects: tuple[int, ...] = ()
     stray: tuple[tuple[int, str], ...] = ()
     seconds: float = 0.0
+    phases: Mapping[str, float] = field(default_factory=dict)
     claimed: tuple[ClaimedMetrics, ...] = ()
 
-    def with_seconds(self, seconds: float) -> "RoundRecord":
-        """The record with its duration."""
-        return replace(self, seconds=seconds)
+    def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
+        """The id of the device, of `count`, for each accepted, missing, rejected or stray reply."""
+        return {
+            "accepted": self.attendance.accepted(count),
+            "missing": self.attendance.missing,
+            "rejected": self.attendance.rejected,
+            "stray": [device for device, _ in self.stray],
+        }
 
     def progress(self) -> dict[str, Any]:
         """The number and metrics of the round, to show the progress of a run."""
@@ -101,7 +135,7 @@ class RoundRecord:
         if self.attendance.participants is not None:
             line["participants"] = list(self.attendance.participants)
         line["missing"] = sorted(self.attendance.missing)
-        line["refused"] = {str(device): rejected[device] for device in sorted(rejected)}
+        line["rejected"] = {str(device): rejected[device] for device in sorted(rejected)}
         if self.stray:
             line["stray"] = [list(message) for message in self.stray]
         if self.attendance.recovered:
@@ -109,10 +143,13 @@ class RoundRecord:
         if claimed := self._claims_to_json():
             line["claimed"] = claimed
         line["bytes"], line["devices"] = self.bytes, self.device_bytes
-        if self.stream_bytes:
-            line["streams"] = self.stream_bytes
-        if self.replies:
-            line["replies"] = self.replies
+        optional = {
+            "streams": self.stream_bytes,
+            "framing": self.framing,
+            "replies": self.replies,
+            "phases": self.phases,
+        }
+        line |= {key: value for key, value in optional.items() if value}
         return {**line, "seconds": self.seconds}
 
     def _claims_to_json(self) -> dict[str, Any]:
@@ -126,7 +163,14 @@ class RoundRecord:
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
-        """The record from a line of rounds.jsonl; raises KeyError if a required key is missing."""
+        """The record from a line of rounds.jsonl.
+
+        Raises:
+            ConfigError: It has the format of an earlier version.
+            KeyError: A required key is missing.
+        """
+        if "refused" in line:
+            raise ConfigError("written by an earlier version of comlad: the run must be repeated")
         claimed = line.get("claimed", {})
         return cls(
             round=line["round"],
@@ -134,7 +178,7 @@ class RoundRecord:
             update_norm=line.get("update_norm"),
             attendance=Attendance(
                 missing=frozenset(line["missing"]),
-                rejected={int(device): str(why) for device, why in line["refused"].items()},
+                rejected={int(device): str(why) for device, why in line["rejected"].items()},
                 recovered=frozenset(line.get("recovered", ())),
                 samples={int(i): count for i, count in claimed.get("samples", {}).items()},
                 held_out={int(i): count for i, count in claimed.get("held_out", {}).items()},
@@ -143,6 +187,8 @@ class RoundRecord:
             bytes=line.get("bytes", {}),
             device_bytes=line.get("devices", {}),
             stream_bytes=line.get("streams", []),
+            framing=line.get("framing", {}),
+            phases=line.get("phases", {}),
             replies=line.get("replies", {}),
             skipped=line.get("skipped"),
             decode_failed=line.get("decode_failed", False),
@@ -153,54 +199,26 @@ class RoundRecord:
         )
 
 
-def record_round(
-    round: int,
-    outcome: Outcome,
-    update_norm: float,
-    *,
-    attendance: Attendance,
-    stray: Iterable[tuple[int, str]],
-    byte_count: ByteCount,
-    replies: ReplyMeasures | None = None,
-    metrics: Metrics | None = None,
-    seconds: float = 0.0,
-    claimed: tuple[ClaimedMetrics, ...] = (),
-) -> RoundRecord:
-    """The record of a closed round.
+def measure_replies(
+    devices: int,
+    accepted: Collection[int],
+    distances: Mapping[int, float],
+    stream_seconds: Mapping[tuple[int, ...], float],
+) -> ReplyMeasures:
+    """The measurements of the accepted replies of a round.
 
     Args:
-        round: t.
-        outcome: The outcome of the round.
-        update_norm: ‖x_{t+1} − x_t‖.
-        attendance: The devices whose reply was missing or rejected.
-        stray: Device id and reason of rejected messages that did not answer this round.
-        byte_count: The bytes of the round.
-        replies: Measurements of each device's reply; None: there are none.
-        metrics: Those of the new model; None if it was not evaluated.
-        seconds: The duration.
-        claimed: Metrics that devices claimed since the record before.
+        devices: N, the number of devices.
+        accepted: The ids of those with an accepted reply.
+        distances: By device id; empty if they were not measured.
+        stream_seconds: By the ids of a stream's devices; empty in process.
     """
-    return RoundRecord(
-        round=round,
-        update_norm=finite(update_norm),
-        attendance=attendance,
-        bytes=byte_count.totals(),
-        device_bytes=byte_count.by_device(),
-        stream_bytes=byte_count.by_stream(),
-        replies=replies or {},
-        skipped=outcome.skipped,
-        decode_failed=outcome.decode_failed,
-        suspects=outcome.suspects,
-        stray=tuple(stray),
-        metrics=metrics or {},
-        seconds=seconds,
-        claimed=claimed,
-    )
-
-
-def read_records(lines: Iterable[str]) -> list[RoundRecord]:
-    """Read all records of a rounds.jsonl file."""
-    return [RoundRecord.from_json(json.loads(line)) for line in lines]
+    seconds = {device: time for stream, time in stream_seconds.items() for device in stream}
+    return {
+        name: [finite(numbers.get(i, math.nan)) if i in accepted else None for i in range(devices)]
+        for name, numbers in (("distance", distances), ("seconds", seconds))
+        if numbers
+    }
 
 
 def read_attendance(lines: Iterable[str], devices: int, rounds: int) -> tuple[Attendance, ...]:
@@ -225,17 +243,6 @@ def read_attendance(lines: Iterable[str], devices: int, rounds: int) -> tuple[At
     return tuple(attendance)
 
 
-def accepted_devices(attendance: Iterable[Attendance], count: int) -> frozenset[int]:
-    """The ids of the devices, of `count`, with an accepted reply in one of these rounds."""
-    everyone = frozenset(range(count))
-    return frozenset().union(*(everyone - each.not_accepted(count) for each in attendance))
-
-
-def reporting_devices(attendance: Iterable[Attendance]) -> frozenset[int]:
-    """The ids of the devices that held out samples of their own in these rounds."""
-    return frozenset(device for each in attendance for device in each.held_out)
-
-
 def _check(record: RoundRecord, number: int, devices: int) -> None:
     if record.round != number:
         raise ValueError(f"round {record.round!r}: must be {number}")
@@ -253,4 +260,8 @@ def _check(record: RoundRecord, number: int, devices: int) -> None:
 def _reason(error: Exception) -> str:
     if isinstance(error, KeyError):
         return f"no key {error}: must be a line of rounds.jsonl"
-    return f"{error}" if type(error) is ValueError else f"not a line of rounds.jsonl ({error})"
+    return (
+        f"{error}"
+        if type(error) in (ValueError, ConfigError)
+        else f"not a line of rounds.jsonl ({error})"
+    )

@@ -1,13 +1,12 @@
 """A whole run: the server's side of it, its simulation in one process, and snapshots."""
 
-from comlad.session._session import ClosedRound, OpenRound, RoundResult, Session
+from comlad.session._session import ClosedRound, OpenRound, Session
 from comlad.session._simulation import Simulation, simulate
 from comlad.session._snapshot import Snapshot, fixed_settings
 
 __all__ = [
     "ClosedRound",
     "OpenRound",
-    "RoundResult",
     "Session",
     "Simulation",
     "Snapshot",

@@ -7,8 +7,9 @@ closed = session.close_round(opened)    # update the model; the next round may o
 record = session.record(closed)         # evaluate the model, if that is due
 """
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from types import MappingProxyType
 from typing import Any
 
@@ -32,15 +33,15 @@ from comlad.rounds import (
 from comlad.runs import (
     Attendance,
     ByteCount,
-    ClaimedMetrics,
     Estimates,
     Metrics,
     ReplyMeasures,
     RoundRecord,
-    RunSummary,
+    Totals,
     evaluate_model,
+    finite,
     measure_replies,
-    record_round,
+    summarise,
 )
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast, Inbox
@@ -117,33 +118,6 @@ class ClosedRound:
     outcome: Outcome
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RoundResult:
-    """The result of a closed round: little more than its bytes, so that many can be kept.
-
-    Args:
-        round: t.
-        outcome: The outcome of the round.
-        update_norm: ‖x_{t+1} − x_t‖.
-        attendance: The devices whose reply was missing or rejected.
-        stray: Device id and reason of rejected messages that did not answer this round.
-        byte_count: The bytes of the round.
-        replies: As in `RoundRecord`.
-        model: The model after the round if it is to be evaluated.
-        estimates: What the server knows of the gradients, if that is to be evaluated as well.
-    """
-
-    round: int
-    outcome: Outcome
-    update_norm: float
-    attendance: Attendance
-    stray: tuple[tuple[int, str], ...]
-    byte_count: ByteCount
-    replies: ReplyMeasures
-    model: NDArray[np.float64] | None = None
-    estimates: Estimates | None = None
-
-
 class Session:
     """Runs the rounds of an experiment, one after the other.
 
@@ -160,13 +134,16 @@ class Session:
         self.failure: str | None = None
         self._prepared = prepared
         self._weights_by_samples = weights_by_samples(prepared.experiment.problem)
-        if snapshot is not None:
+        if snapshot is None:
+            self._initial = evaluate_model(prepared, self.state.model)
+            self.totals = Totals(prepared.experiment.devices.count)
+        else:
             self.state = snapshot.server_state(prepared)
-        table = None if snapshot is None else snapshot.summary
-        self._summary = RunSummary(prepared, self.state, table)
+            self._initial, self.totals = snapshot.summary["initial"], snapshot.totals()
         self._diverged = False
-        self._recorded = self.state  # after the last round in the summary
-        self._latest = self.state  # after the last round that has a result
+        self._recorded = self.state  # after the last round in the totals
+        self._latest = self.state  # after the last round that has a record
+        self._evaluated: NDArray[np.float64] | None = None  # until its metrics are added
         self._previous: RoundPlan | None = None  # kept only if the change of its model may be sent
 
     @property
@@ -210,90 +187,74 @@ class Session:
         )
         return ClosedRound(opened, self.state, outcome)
 
-    def record(self, closed: ClosedRound) -> RoundRecord:
-        """Evaluate the model after a round if that is due, and add the round to the summary.
+    def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
+        """Make the record of a round, evaluate the model if that is due, and add it to the totals.
 
-        To be called once for each round, in order.
+        To be called once for each round, in order. A server takes the three steps one by one, so
+        that further rounds can close during the second.
         """
-        result = self.result(closed)
-        return self.add(result, self.evaluate(result))
+        record = self.new_record(closed, seconds)
+        if self.is_evaluated(closed):
+            record = replace(record, metrics=self.evaluation(closed)())
+        self.add(record)
+        return record
 
     def is_evaluated(self, closed: ClosedRound) -> bool:
         """Whether the model after this round is to be evaluated."""
         experiment = self._prepared.experiment
         return experiment.evaluation.is_due(closed.state.round, experiment.rounds)
 
-    def result(self, closed: ClosedRound) -> RoundResult:
-        """The result of a round, for `evaluate` and `add`, while further rounds close."""
+    def new_record(self, closed: ClosedRound, seconds: float) -> RoundRecord:
+        """The record of a round that took so long, without metrics. It keeps no model alive."""
         opened, state = closed.opened, closed.state
         self._latest = state
-        attendance = opened.attendance
+        attendance, outcome, count = opened.attendance, closed.outcome, self.totals.devices
         replies: ReplyMeasures = {}
-        model = estimates = None
-        if self.is_evaluated(closed):
-            model = state.model
-            if self._prepared.experiment.evaluation.gradients:
-                estimates = Estimates(opened.plan.model, state.estimator_states)
         if opened.measures_replies:
-            count, distances = self._prepared.experiment.devices.count, closed.outcome.distances
-            not_accepted = attendance.not_accepted(count)
-            replies = measure_replies(count, not_accepted, distances, opened.reply_seconds)
-        return RoundResult(
+            accepted = attendance.accepted(count)
+            replies = measure_replies(count, accepted, outcome.distances, opened.reply_seconds)
+        sent = opened.byte_count.totals()
+        framing = opened.byte_count.to_table()["framing"] if "tcp" in sent["up"] else ()
+        return RoundRecord(
             round=state.round - 1,
-            outcome=closed.outcome,
-            update_norm=update_norm(opened.model, state.model),
+            update_norm=finite(update_norm(opened.model, state.model)),
             attendance=attendance,
-            stray=tuple(opened.replies.stray),
-            byte_count=opened.byte_count,
+            bytes=sent,
+            device_bytes=opened.byte_count.by_device(),
+            stream_bytes=opened.byte_count.by_stream(),
+            framing=dict(zip(sent, framing, strict=False)),
             replies=replies,
-            model=model,
-            estimates=estimates,
-        )
-
-    def evaluate(self, result: RoundResult) -> Metrics:
-        """The metrics of the model after a round; empty if no evaluation is due.
-
-        Changes nothing, so that it may run in another thread.
-        """
-        if result.model is None:
-            return {}
-        return evaluate_model(self._prepared, result.model, result.estimates)
-
-    def add(
-        self,
-        result: RoundResult,
-        metrics: Metrics,
-        seconds: float = 0.0,
-        claimed: tuple[ClaimedMetrics, ...] = (),
-    ) -> RoundRecord:
-        """Add a round, its metrics and duration to the summary; returns its record.
-
-        `claimed` are metrics that devices claimed since the round before.
-
-        To be called once for each round, in order. If the model has diverged, the run ends with
-        this round, also if later ones have closed.
-        """
-        record = record_round(
-            result.round,
-            result.outcome,
-            result.update_norm,
-            attendance=result.attendance,
-            stray=result.stray,
-            byte_count=result.byte_count,
-            replies=result.replies,
-            metrics=metrics,
+            skipped=outcome.skipped,
+            decode_failed=outcome.decode_failed,
+            suspects=outcome.suspects,
+            stray=tuple(opened.replies.stray),
             seconds=seconds,
-            claimed=claimed,
         )
-        self._summary.add(record, result.byte_count)
+
+    def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
+        """The function that evaluates the model after a round; it may run in another thread.
+
+        The record with its result must be added before the next call.
+        """
+        self._evaluated, estimates = closed.state.model, None
+        if self._prepared.experiment.evaluation.gradients:
+            estimates = Estimates(closed.opened.plan.model, closed.state.estimator_states)
+        return partial(evaluate_model, self._prepared, self._evaluated, estimates)
+
+    def add(self, record: RoundRecord) -> None:
+        """Add the complete record of the next round to the totals.
+
+        If the model has diverged, the run ends with this round, also if later ones have closed.
+        """
+        self.totals.add(record)
+        evaluated, self._evaluated = self._evaluated, None
         if self._latest.round == record.round + 1:
             self._recorded = self._latest
-        if metrics.get("loss", 0.0) is None:
-            assert result.model is not None
+        if record.metrics.get("loss", 0.0) is None:
+            assert evaluated is not None
             self._diverged = True
-            self._recorded = self.state = ServerState(record.round + 1, result.model)
+            self._recorded = self.state = ServerState(record.round + 1, evaluated)
             self.failure = f"diverged: the loss is no longer finite after round {record.round}"
-        return record
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The state of the run after the last recorded round.
@@ -301,13 +262,24 @@ class Session:
         Args:
             device_states: The states of all devices after that round, if they are in this process.
         """
-        return Snapshot.of(self._recorded, self._summary.to_table(), device_states or {})
+        summary = {"initial": self._initial, "totals": self.totals.to_json()}
+        return Snapshot.of(self._recorded, summary, device_states or {})
 
     def summary(
         self, engine: str, wall_seconds: float, versions: Mapping[str, str], strangers: int = 0
     ) -> dict[str, Any]:
-        """The contents of summary.json; see `RunSummary.to_json` for the arguments."""
-        summary = self._summary.to_json(self._recorded, engine, wall_seconds, versions, strangers)
+        """The contents of summary.json.
+
+        Args:
+            engine: "processes" or "inprocess".
+            wall_seconds: The duration of all rounds.
+            versions: The versions of programs and libraries that affect the last bits.
+            strangers: The number of connections that were rejected before a device joined.
+        """
+        summary = summarise(self._prepared, self._recorded, self._initial, self.totals)
+        summary["faults"]["strangers"] = strangers
+        summary |= {"engine": engine, "wall_seconds": wall_seconds}
+        summary["versions"] = {**versions, "numpy": np.__version__}
         if self.failure is not None:
             summary["stopped"] = self.failure
         return summary

@@ -104,13 +104,13 @@ class Simulation:
         self._states = states_after_round(before, after, closed.state, attendance.missing)
         return closed
 
-    def record(self, closed: ClosedRound) -> RoundRecord:
-        """Evaluate the model after a round if that is due; returns its record, without `seconds`.
+    def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
+        """Evaluate the model after a round if that is due; returns its record, with these seconds.
 
         To be called after `run_round`, before the next one.
         """
         self.recorded = None
-        record = self.session.record(closed)
+        record = self.session.record(closed, seconds)
         self._recorded_states = self._states
         self.recorded = closed.state.round
         return record

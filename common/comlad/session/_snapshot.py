@@ -12,6 +12,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.experiment import Experiment, Prepared, write_experiment
 from comlad.rounds import LastAccepted, ServerState
+from comlad.runs import Totals
 
 Arrays = Mapping[str, NDArray[np.generic]]
 
@@ -30,7 +31,7 @@ class Snapshot:
             checksum), "decoder/NAME", "step/NAME", "estimators/DEVICE/NAME" (kept at the server),
             and for devices in the same process "devices/DEVICE/FIELD/NAME", with the fields
             of `DeviceState`.
-        summary: The table of the run's `RunSummary`.
+        summary: The "initial" metrics and the "totals" of the rounds, as JSON values.
     """
 
     round: int
@@ -86,6 +87,10 @@ class Snapshot:
             decoder_state=self._under("decoder/"),
             step_state=self._under("step/"),
         )
+
+    def totals(self) -> Totals:
+        """A copy of the totals of the closed rounds."""
+        return Totals.from_json(self.summary["totals"])
 
     def device_states(self) -> DeviceStates:
         """The states of the devices; empty if they were in other processes."""

@@ -282,10 +282,10 @@ def _bandwidth(options: Namespace) -> None:
 def add_report(add_parser: Callable[..., ArgumentParser]) -> None:
     parser = add_parser(
         "report",
-        help="summarise a finished run in a figure and tables",
-        description="Summarise the run in DIR: loss and accuracy over rounds and bytes, bytes of "
-        "each device by layer, missing and rejected replies. Writes report.png, report.txt, "
-        "report.json and page.html, which shows the run in a browser.",
+        help="summarise a finished run in tables and a page",
+        description="Summarise the run in DIR: loss and accuracy, bytes of each device by layer, "
+        "missing, rejected and stray replies. Writes report.txt, report.json and page.html, which "
+        "shows the run and its curves in a browser.",
     )
     add = parser.add_argument
     add("directory", type=Path, metavar="DIR", help="the run's directory")
@@ -305,8 +305,8 @@ def add_report(add_parser: Callable[..., ArgumentParser]) -> None:
 
 
 def _report(options: Namespace) -> None:
-    _require_packages("matplotlib", "rich")
-    from comlad_deploy.report import report
+    _require_packages("rich")
+    from comlad_deploy.view.report import report
 
     report(
         options.directory,
@@ -337,7 +337,7 @@ def add_track(add_parser: Callable[..., ArgumentParser]) -> None:
 
 
 def _track(options: Namespace) -> None:
-    from comlad_deploy.tracking import track
+    from comlad_deploy.view.track import track
 
     track(options.directory, options.to, options.follow)
 
@@ -360,7 +360,7 @@ def add_page(add_parser: Callable[..., ArgumentParser]) -> None:
 
 
 def _page(options: Namespace) -> None:
-    from comlad_deploy.page import show_runs
+    from comlad_deploy.view.browser import show_runs
 
     show_runs(options.directory, options.listen, options.open)
 

@@ -128,7 +128,7 @@ def add_watch(add_parser: Callable[..., ArgumentParser]) -> None:
 def _watch(options: Namespace) -> None:
     # gRPC would log every attempt to connect; it reads this when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    from comlad_deploy.watch import watch
+    from comlad_deploy.view.watch import watch
 
     watch(
         options.server,

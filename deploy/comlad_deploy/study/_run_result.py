@@ -5,18 +5,17 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import sha256
-from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import HasErrorBounds
-from comlad.config import is_reference, loaded_function, unreadable, without_directories
+from comlad.config import is_reference, loaded_function, without_directories
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, Prepared, write_experiment
-from comlad.runs import Bytes, RoundRecord, metrics_from_json, read_records
+from comlad.runs import Bytes, Metrics, RunReader, Totals, metrics_from_json, reading
 from comlad_deploy.files import write_text
 from comlad_deploy.study._file import Links
 from comlad_deploy.text import devices_in_a_round
@@ -208,36 +207,41 @@ def result_key(experiment: Experiment, engine: str, links: Links, data: str | No
     return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:20]
 
 
+class Evaluation(NamedTuple):
+    """One point of the curves of a `RunResult`."""
+
+    rounds: int
+    metrics: Metrics
+    uplink: int
+    seconds: float
+
+    @classmethod
+    def of(cls, totals: Totals) -> "Evaluation":
+        """The point after the last round of these totals."""
+        return cls(totals.rounds, totals.metrics, totals.bytes["up"]["message"], totals.seconds)
+
+
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     """The experiment and the result of a run that `comlad run` left in a directory.
 
     Raises:
         ConfigError: It has no results.
     """
-    try:
-        summary = json.loads((directory / "summary.json").read_text("utf-8"))
-        with (directory / "rounds.jsonl").open(encoding="utf-8") as lines:
-            result = result_of(summary, read_records(lines))
-    except (OSError, UnicodeDecodeError) as error:
-        raise unreadable(directory, error) from error
-    except (ValueError, KeyError, TypeError) as error:
-        raise ConfigError(f"{directory}: not the results of comlad run ({error})") from error
-    return summary["experiment"], result
+    run = RunReader(directory)
+    evaluations = [Evaluation.of(run.totals) for record in run.read() if record.metrics]
+    with reading(directory / "summary.json"):
+        return run.ended()["experiment"], result_of(run.ended(), evaluations)
 
 
-def result_of(summary: Mapping[str, Any], records: Sequence[RoundRecord]) -> RunResult:
-    """The result of a run from the contents of summary.json and the records of its rounds."""
-    evaluated = {record.round + 1: record.metrics for record in records if record.metrics}
-    metrics = [metrics_from_json(summary["initial"]), *evaluated.values()]
-    rounds = [0, *evaluated]
-    # A layer is absent from a round in which no device was connected.
-    uplink = [0, *accumulate(record.bytes["up"].get("message", 0) for record in records)]
-    seconds = [0.0, *accumulate(record.seconds for record in records)]
+def result_of(summary: Mapping[str, Any], evaluations: Sequence[Evaluation]) -> RunResult:
+    """The result of a run from the contents of summary.json and the evaluations after rounds."""
+    initial = Evaluation(0, metrics_from_json(summary["initial"]), 0, 0.0)
+    rounds, metrics, uplink, seconds = map(list, zip(initial, *evaluations, strict=True))
     return RunResult(
         rounds=rounds,
         metrics={name: [_number(each.get(name)) for each in metrics] for name in metrics[-1]},
-        uplink=[uplink[closed] for closed in rounds],
-        seconds=[seconds[closed] for closed in rounds],
+        uplink=uplink,
+        seconds=seconds,
         bytes=summary["bytes"],
         overhead=summary.get("overhead", {}),
         devices=devices_in_a_round(summary),

@@ -26,7 +26,14 @@ from comlad_deploy.networks import Network, shaped_network
 from comlad_deploy.processes import process_count
 from comlad_deploy.run import run_prepared
 from comlad_deploy.study._file import Links
-from comlad_deploy.study._run_result import RunResult, payload_bits, read_run, result_key, result_of
+from comlad_deploy.study._run_result import (
+    Evaluation,
+    RunResult,
+    payload_bits,
+    read_run,
+    result_key,
+    result_of,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +88,17 @@ def _simulate(prepared: Prepared) -> RunResult:
     keep_memory_for(prepared.width, prepared.experiment.compressor.max_bytes(prepared.width))
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
         simulation = Simulation(prepared)
-        session, records = simulation.session, []
+        session, evaluations = simulation.session, []
         try:
             while not session.is_over:
                 started = time.perf_counter()
                 closed = simulation.run_round()
                 seconds = time.perf_counter() - started
-                records.append(simulation.record(closed).with_seconds(seconds))
+                if simulation.record(closed, seconds).metrics:
+                    evaluations.append(Evaluation.of(session.totals))
         except RoundError as error:
             session.failure = str(error)
-        return result_of(session.summary("inprocess", 0.0, {}), records)
+        return result_of(session.summary("inprocess", 0.0, {}), evaluations)
 
 
 def _run_over_network(prepared: Prepared, links: Links, out: Path | None) -> RunResult:

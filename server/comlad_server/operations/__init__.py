@@ -1,5 +1,5 @@
-"""Shows a run to its operators: log, live status, health, metrics and tables of the devices.
+"""Show a run to its operators: log, live status, health, metrics and tables of the devices."""
 
-`comlad_server._operations` combines these. The process of the page needs only the status, and saves
-the memory of gRPC.
-"""
+from comlad_server.operations._operations import Operations
+
+__all__ = ["Operations"]

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
 from comlad.config import EXPIRY_WARNING_S
-from comlad.runs import RoundRecord
-from comlad_server._events import Event, format_ids, printable
+from comlad.runs import RoundRecord, RunStatus, device_table, printable
+from comlad_server._events import Event, format_ids
 
 logger = logging.getLogger("comlad_server")
 
@@ -36,6 +36,7 @@ _LINES: dict[str, tuple[int, str]] = {
         "the model will differ from that of a run without this",
     ),
     "late": (logging.WARNING, "round {round}: no reply in time from devices {devices}"),
+    "rejected": (logging.WARNING, "rejected reply of device {device}: {reason}"),
     "cut_off": (logging.WARNING, "cut off devices {devices}: {reason}"),
     "revoked": (logging.WARNING, "closed the connection of devices {devices}: {reason}"),
     "repeated": (logging.WARNING, "{reason}; the round stays open"),
@@ -48,7 +49,7 @@ _LINES: dict[str, tuple[int, str]] = {
 
 
 class EventLog:
-    """Writes events to the log; many rejections in a short time get one line with their number.
+    """Writes events to the log; many faults in a short time get one line with their number.
 
     Args:
         devices: N.
@@ -64,9 +65,9 @@ class EventLog:
     ) -> None:
         self._devices = devices
         self._clock, self._date = clock, date
-        # Rejected messages by device, in the last round with any.
+        # Stray replies by device, in the last round with any.
         self._round = -1
-        self._rejected: Counter[int] = Counter()
+        self._stray: Counter[int] = Counter()
         self._strangers, self._stranger_logged_s = 0, -math.inf  # since the last line about one
         self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
 
@@ -76,9 +77,9 @@ class EventLog:
             event = event | {"reason": printable(event["reason"])}
         match event["event"]:
             case "round":
-                self._log_round(event["record"], event["phases"])
-            case "refused":
-                self._log_rejection(event)
+                self._log_round(event["record"])
+            case "stray":
+                self._log_stray(event)
             case "stranger":
                 self._log_stranger(event)
             case "certificates":
@@ -93,10 +94,10 @@ class EventLog:
                         shown = event | {"devices": format_ids(event["devices"])}
                     logger.log(level, "%s", text.format_map(shown), extra=event)
 
-    def _log_round(self, record: RoundRecord, phases: Mapping[str, float]) -> None:
+    def _log_round(self, record: RoundRecord) -> None:
         number = record.round
-        if self._rejected and self._round <= number:
-            self._log_repeated_rejections()
+        if self._stray and self._round <= number:
+            self._log_stray_counts()
         if logger.isEnabledFor(logging.INFO):
             fields = {
                 "event": "round",
@@ -104,7 +105,7 @@ class EventLog:
                 "update_norm": record.update_norm,
                 "missing": sorted(record.attendance.missing),
                 "seconds": record.seconds,
-                "phases": phases,
+                "phases": record.phases,
             }
             if record.metrics:
                 loss = record.metrics["loss"]
@@ -116,26 +117,26 @@ class EventLog:
             fields = {"event": "skipped", "round": number, "reason": record.skipped}
             logger.warning("round %d skipped: %s", number, record.skipped, extra=fields)
 
-    def _log_rejection(self, event: Event) -> None:
-        """Log the first rejection of a device in a round, and count the others."""
+    def _log_stray(self, event: Event) -> None:
+        """Log the first stray reply of a device in a round, and count the others."""
         device = event["device"]
         if event["round"] != self._round:
-            self._log_repeated_rejections()
+            self._log_stray_counts()
             self._round = event["round"]
-        self._rejected[device] += 1
-        if self._rejected[device] == 1:
-            text = "rejected message of device %d: %s"
+        self._stray[device] += 1
+        if self._stray[device] == 1:
+            text = "stray reply of device %d: %s"
             logger.warning(text, device, event["reason"], extra=event)
 
-    def _log_repeated_rejections(self) -> None:
-        """Log the number of rejections of each device that had several in a round."""
-        text = "rejected %d messages of device %d in round %d"
-        for device, times in sorted(self._rejected.items()):
+    def _log_stray_counts(self) -> None:
+        """Log the number of stray replies of each device that had several in a round."""
+        text = "%d stray replies of device %d in round %d"
+        for device, times in sorted(self._stray.items()):
             if times > 1:
-                fields = {"event": "refused", "round": self._round, "device": device}
+                fields = {"event": "stray", "round": self._round, "device": device}
                 fields["times"] = times
                 logger.warning(text, times, device, self._round, extra=fields)
-        self._rejected.clear()
+        self._stray.clear()
 
     def _log_stranger(self, event: Event) -> None:
         self._strangers += 1
@@ -158,3 +159,17 @@ class EventLog:
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
             logger.warning(text, date, format_ids(list(certificates)), extra=fields)
+
+
+def log_table(status: RunStatus) -> None:
+    """Write the table of the devices to the log, whatever --log-level is."""
+    parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
+    if status.loss is not None:
+        parts.append(f"loss {status.loss:.4g}")
+    if status.rounds_per_second is not None:
+        parts.append(f"{status.rounds_per_second:.1f} rounds/s")
+    parts.append(f"{status.connected} of {len(status.devices)} connected")
+    table = "\n".join(device_table(status, ["state", "replies", "layers"]))
+    table_logger = logger.getChild("table")
+    table_logger.setLevel(logging.INFO)
+    table_logger.info("%s:\n%s", ", ".join(parts), table, extra={"event": "table"})

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from comlad.config import check_address
 from comlad.errors import ConfigError
-from comlad_server.operations._status import RunStatus
+from comlad.runs import RunStatus
 from comlad_server.operations._tracker import StatusTracker
 
 # Connections that may wait to be accepted; further ones try again after a second, then two, then
@@ -90,17 +90,17 @@ def _with_health(metrics: WSGIApplication, is_healthy: Callable[[], bool]) -> WS
 
 
 def _run_metrics(status: RunStatus) -> Iterator[Metric]:
-    yield CounterMetricFamily("comlad_rounds", "Rounds closed.", value=status.counted)
-    yield GaugeMetricFamily("comlad_round", "Rounds closed in the whole run.", value=status.closed)
+    yield CounterMetricFamily("comlad_rounds", "Rounds closed.", value=status.closed_rounds)
+    yield GaugeMetricFamily("comlad_round", "The open round.", value=status.closed_rounds)
     if status.loss is not None:
         text = "Loss of the last evaluated model."
         yield GaugeMetricFamily("comlad_loss", text, value=status.loss)
     if status.accuracy is not None:
         text = "Accuracy of the last evaluated model on held-out samples."
         yield GaugeMetricFamily("comlad_accuracy", text, value=status.accuracy)
-    if status.checkpoint is not None:
+    if status.checkpoint_round is not None:
         text = "The round from which the newest checkpoint continues."
-        yield GaugeMetricFamily("comlad_checkpoint_round", text, value=status.checkpoint)
+        yield GaugeMetricFamily("comlad_checkpoint_round", text, value=status.checkpoint_round)
     text = "Duration of the closed rounds by phase."
     seconds = CounterMetricFamily("comlad_round_seconds", text, labels=["phase"])
     for phase, duration in status.phases.items():
@@ -127,13 +127,13 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
 def _device_metrics(status: RunStatus) -> Iterator[Metric]:
     devices = GaugeMetricFamily("comlad_devices", "Devices by state.", labels=["state"])
     devices.add_metric(["expected"], len(status.devices))
-    devices.add_metric(["connected"], sum(device.connected for device in status.devices))
+    devices.add_metric(["connected"], status.connected)
     devices.add_metric(["late"], sum(device.late for device in status.devices))
     yield devices
     text = "Rounds in which a device's reply was accepted."
     attendance = CounterMetricFamily("comlad_attendance", text, labels=["device"])
     for device in status.devices:
-        attendance.add_metric([str(device.device)], device.answered)
+        attendance.add_metric([str(device.device)], device.accepted)
     yield attendance
     for claim, text in _CLAIMS.items():
         claims = GaugeMetricFamily(f"comlad_claimed_{claim}", text, labels=["device"])

@@ -1,7 +1,7 @@
 """The gRPC services for observers of a run: live status, health and reflection."""
 
 import asyncio
-from collections.abc import Mapping
+import json
 from contextlib import suppress
 from typing import Any
 
@@ -16,7 +16,6 @@ from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
 from comlad_server._peers import Peers, abort
 from comlad_server._tls import watcher_identity
-from comlad_server.operations._status import DeviceStatus, RunState, RunStatus
 from comlad_server.operations._tracker import StatusTracker
 
 _MAX_WATCHERS = 16
@@ -31,14 +30,6 @@ _HealthContext = grpc.aio.ServicerContext[HealthCheckRequest, HealthCheckRespons
 _WATCH = pb.DESCRIPTOR.services_by_name["WatchService"].full_name
 _TRAINING = training_pb2.DESCRIPTOR.services_by_name["TrainingService"].full_name
 _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
-
-_STATES = {
-    RunState.WAITING: pb.RUN_STATE_WAITING,
-    RunState.TRAINING: pb.RUN_STATE_TRAINING,
-    RunState.FINISHED: pb.RUN_STATE_FINISHED,
-    RunState.STOPPED: pb.RUN_STATE_STOPPED,
-    RunState.FAILED: pb.RUN_STATE_FAILED,
-}
 
 
 class WatchService:
@@ -112,7 +103,8 @@ class WatchService:
 
     def _encode(self) -> tuple[int, bytes]:
         if self._encoded[0] != (changes := self._tracker.changes):
-            self._encoded = changes, encode_status(self._tracker.status())
+            text = json.dumps(self._tracker.status().to_json())
+            self._encoded = changes, pb.WatchResponse(json=text).SerializeToString()
         return self._encoded
 
 
@@ -156,52 +148,6 @@ class HealthService(health_pb2_grpc.HealthServicer):
         await self._run_is_over.wait()
         if _is_served(request.service):
             await context.write(HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING))
-
-
-def encode_status(status: RunStatus) -> bytes:
-    """A serialised WatchResponse."""
-    return pb.WatchResponse(
-        name=status.name,
-        state=_STATES[status.state],
-        reason=status.reason,
-        rounds=status.rounds,
-        closed_rounds=status.closed,
-        counted_rounds=status.counted,
-        loss=status.loss,
-        accuracy=status.accuracy,
-        seconds=status.seconds,
-        rounds_per_second=status.rounds_per_second,
-        phases=pb.PhaseSeconds(**status.phases),
-        up=_encode_layers(status.bytes["up"]),
-        down=_encode_layers(status.bytes["down"]),
-        faults=pb.FaultCounts(**status.faults),
-        certificates=status.certificates,
-        checkpoint_round=status.checkpoint,
-        devices=map(_encode_device, status.devices),
-    ).SerializeToString()
-
-
-def _encode_device(device: DeviceStatus) -> pb.DeviceState:
-    return pb.DeviceState(
-        device_id=device.device,
-        connected=device.connected,
-        peer=device.peer,
-        late=device.late,
-        last_round=device.last_round,
-        answered=device.answered,
-        missing=device.missing,
-        refused=device.refused,
-        reason=device.reason,
-        up=_encode_layers(device.bytes["up"]),
-        down=_encode_layers(device.bytes["down"]),
-        claimed=pb.DeviceClaims(**device.claimed) if device.claimed else None,
-        distance=device.distance,
-        seconds=device.seconds,
-    )
-
-
-def _encode_layers(counts: Mapping[str, int]) -> pb.LayerBytes:
-    return pb.LayerBytes(**counts)
 
 
 def _is_served(service: str) -> bool:

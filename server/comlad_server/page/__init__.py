@@ -1,6 +1,6 @@
 """The page that shows runs in a browser, and the process that serves it.
 
-That process imports `_runs` and `_document`, which need most of its memory, when somebody looks.
+That process imports `_views` and `_document`, which need most of its memory, when somebody looks.
 """
 
 from pathlib import Path

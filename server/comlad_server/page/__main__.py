@@ -1,19 +1,16 @@
 """The process that serves the page; `_process` starts it."""
 
-import os
 import signal
 import socket
-import sys
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 
-from comlad.errors import describe_exception
 from comlad_server.page import write_page
 from comlad_server.page._access import Access, TlsKeys
 from comlad_server.page._http import PageServer, Site
 from comlad_server.page._process import RunLink
+from comlad_server.side_process import run_beside
 
 # How long the page of a short run stays for a browser that has just been opened, from its start.
 _FIRST_LOOK_S = 10.0
@@ -21,14 +18,10 @@ _FIRST_LOOK_S = 10.0
 _LAST_LOOK_S = 5.0
 
 
-def main(listener: int, link: int) -> None:
+def main(link: socket.socket, listener: str) -> None:
     """Serve the page until the run is over."""
     started_s = time.monotonic()
-    # It ends with the run: systemd, for instance, sends the signal to all processes at once.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    with suppress(OSError):  # not allowed in some sandboxes
-        os.nice(5)  # the run comes first, but the page must be usable while it uses all cores
-    run = RunLink(socket.socket(fileno=link))
+    run = RunLink(link)
     settings = run.settings
     directory = Path(settings.run) if settings.run else None
 
@@ -40,7 +33,7 @@ def main(listener: int, link: int) -> None:
         return Site(live_document(), views)
 
     server = PageServer(
-        socket.socket(fileno=listener),
+        socket.socket(fileno=int(listener)),
         Access(settings.token, settings.cookie),
         TlsKeys(Path(settings.keys)) if settings.keys else None,
         open_site,
@@ -59,7 +52,4 @@ def main(listener: int, link: int) -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main(*map(int, sys.argv[1:]))
-    except Exception as error:
-        sys.exit(describe_exception(error))
+    run_beside(main, niceness=5)  # the page must be usable while the run uses all cores

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Collection, Iterator, Mapping
 
-Row = Mapping[str, float]  # as `comlad.results.progress` yields them
+Row = Mapping[str, float]  # as `Totals.row` gives them
 
 
 class Curve:

@@ -1,33 +1,30 @@
 """The process that serves the page, and its connection to the process of the run.
 
 A socket pair carries lines. The first has the settings of the page. When somebody looks, the page
-sends an empty line, and gets an object with `is_healthy` and, if it has changed, `status`. The last
-such object comes after the end of the run. If the run is killed, the socket is closed without it.
+sends an empty line, and gets an object with `is_healthy` and `status`. The last such object comes
+after the end of the run. If the run is killed, the socket is closed without it.
 """
 
 import json
 import logging
 import math
-import os
 import secrets
+import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from comlad.config import SERVER, check_address, is_loopback, read_keys
 from comlad.errors import ConfigError
 from comlad_server.page._access import is_address
-
-if TYPE_CHECKING:  # needs much memory, which the page does not have before somebody looks
-    from comlad_server.operations._tracker import StatusTracker
+from comlad_server.side_process import SideProcess
 
 logger = logging.getLogger(__name__)
 
@@ -83,13 +80,14 @@ class Page:
             host = "localhost" if is_open else socket.gethostname()
         scheme = "http" if self._keys is None else "https"
         self.url = f"{scheme}://{host}:{port}/{self._token and f'?token={self._token}'}"
-        self._process: _Process | None = None
+        self._process: SideProcess | None = None
+        self._is_over = self._is_hurried = False
 
     def start(
         self,
         run: Path | None,
         root: Path | None = None,
-        tracker: "StatusTracker | None" = None,
+        status: Callable[[], dict[str, Any] | None] = lambda: None,
         is_healthy: Callable[[], bool] = lambda: True,
     ) -> None:
         """Start the process. If that fails, or the process does later, there is a warning.
@@ -97,7 +95,7 @@ class Page:
         Args:
             run: The directory of the run in progress, which gets a page.html at its end, if any.
             root: The directory with all runs that are shown; None: that with the run's.
-            tracker: Has the status of this run; None: it is read from the files.
+            status: Returns the status of this run as JSON; None: it is read from the files.
             is_healthy: Whether devices can connect, for /health.
         """
         if root is None:
@@ -111,10 +109,19 @@ class Page:
             cookie=self._cookie,
             keys="" if self._keys is None else str(self._keys.absolute()),
         )
-        try:
-            self._process = _Process(self._listener, settings, tracker, is_healthy)
-        except OSError as error:
-            logger.warning("there is no page: %s", error)
+
+        def state() -> dict[str, Any]:
+            return {"is_healthy": not self._is_over and is_healthy(), "status": status()}
+
+        def answer(link: socket.socket) -> None:
+            _send(link, asdict(settings))
+            while link.recv(64):
+                _send(link, state())
+            _send(link, state() | {"is_hurried": self._is_hurried})
+
+        warn = partial(logger.warning, "the page failed, which does not matter to the run: %s")
+        listener = self._listener.fileno()
+        self._process = SideProcess(["comlad_server.page", str(listener)], warn, answer, [listener])
         self._listener.close()
 
     def wait(self) -> None:
@@ -129,13 +136,14 @@ class Page:
             at_once: Do not wait for a browser that has just been opened.
         """
         self._listener.close()
+        self._is_over, self._is_hurried = True, at_once
         if self._process is not None:
-            self._process.end(at_once)
+            self._process.end(_END_S)
 
     def hurry(self) -> None:
         """Wait no longer in `end`, which another thread has called."""
-        if self._process is not None:
-            self._process.hurry()
+        if self._process is not None and self._is_over:
+            self._process.kill(signal.SIGTERM)
 
     @contextmanager
     def served(self, run: Path | None, root: Path | None = None) -> Iterator[None]:
@@ -147,84 +155,12 @@ class Page:
             self.end(at_once=isinstance(sys.exception(), KeyboardInterrupt))
 
 
-class _Process:
-    """The end of the run."""
-
-    def __init__(
-        self,
-        listener: socket.socket,
-        settings: PageSettings,
-        tracker: "StatusTracker | None",
-        is_healthy: Callable[[], bool],
-    ) -> None:
-        self._tracker, self._is_healthy = tracker, is_healthy
-        self._sent = -1  # the number of changes before the last status that was sent
-        self._is_over = False
-        self._errors = TemporaryFile("w+")  # noqa: SIM115  # `end` closes it
-        self._socket, other = socket.socketpair()
-        descriptors = listener.fileno(), other.fileno()
-        with other:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "comlad_server.page", *map(str, descriptors)],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=self._errors,
-                pass_fds=descriptors,
-                env={**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"},
-                start_new_session=True,  # signals for the run do not end the page before it
-            )
-        self._thread = threading.Thread(target=self._answer, args=(settings,), daemon=True)
-        self._thread.start()
-
-    def wait(self) -> None:
-        self._process.wait()
-
-    def hurry(self) -> None:
-        if self._is_over:
-            self._process.terminate()
-
-    def end(self, at_once: bool) -> None:
-        self._is_over, self._is_hurried = True, at_once
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RD)  # ends the thread
-        try:
-            self._process.wait(_END_S)
-        except subprocess.TimeoutExpired:
-            logger.warning("the page took more than %g s for its end", _END_S)
-        finally:  # also after Ctrl-C
-            self._process.kill()
-        self._thread.join()
-        self._socket.close()
-        self._errors.close()
-
-    def _answer(self, settings: PageSettings) -> None:
-        """Answer requests for the status until the run is over or the process has failed."""
-        with suppress(OSError):  # the process has failed
-            self._send(asdict(settings))
-            while self._socket.recv(64):
-                self._send(self._state())
-            if self._is_over:
-                self._send(self._state() | {"is_hurried": self._is_hurried})
-                self._socket.shutdown(socket.SHUT_WR)
-        status = self._process.wait()
-        if status > 0 or (status < 0 and not self._is_over):  # negative: by a signal
-            self._errors.seek(0)
-            reason = (self._errors.read().strip() or "no reason given").splitlines()[-1]
-            logger.warning("the page failed, which does not matter to the run: %s", reason)
-
-    def _state(self) -> dict[str, Any]:
-        state: dict[str, Any] = {"is_healthy": not self._is_over and self._is_healthy()}
-        if self._tracker is not None and (changes := self._tracker.changes) != self._sent:
-            self._sent = changes
-            state["status"] = self._tracker.status().to_json()
-        return state
-
-    def _send(self, message: dict[str, Any]) -> None:
-        self._socket.sendall(json.dumps(message).encode() + b"\n")
+def _send(link: socket.socket, message: dict[str, Any]) -> None:
+    link.sendall(json.dumps(message).encode() + b"\n")
 
 
 class RunLink:
-    """The end of the page.
+    """The connection to the run, in the process of the page.
 
     Args:
         connection: To the process of the run.

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError
-from comlad_server.page._runs import RunReader, find_runs
+from comlad.runs import read_summary
+from comlad_server.page._contents import RunContents, find_runs
 
 # The shortest time between two looks at the files of a run, or at all directories.
 _INTERVAL_S = 1.0
@@ -95,7 +96,7 @@ class Views:
                 known, entry = self._entries.get(directory, (None, {}))
                 # A run that is killed changes no file.
                 if times != known or entry["state"] in ("waiting", "training"):
-                    entry = _read_summary(directory) or self._view(id).entry()
+                    entry = _summary_entry(directory) or self._view(id).entry()
                 entries[directory] = times, {"id": id, **entry}
         self._entries = entries
         newest = sorted(entries.values(), key=lambda each: each[0], reverse=True)
@@ -125,7 +126,7 @@ class View:
 
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
         self._id, self._status, self._is_over = id, status, is_over
-        self._reader = RunReader(directory)
+        self._contents = RunContents(directory)
         self._lock = threading.Lock()
         self._next_look_s = -math.inf
         self._view: dict[str, Any] = {}
@@ -152,20 +153,16 @@ class View:
         """The run in the list of all runs, without its id."""
         with self._lock:
             self._look()
-            experiment, status = self._view["experiment"], self._view["status"]
-        return {
-            "name": experiment["name"],
-            "state": status["state"],
-            "closed": status["closed_rounds"],
-            "rounds": experiment["rounds"],
-        }
+            status = self._view["status"]
+        entry = {key: status[key] for key in ("name", "state", "rounds")}
+        return entry | {"closed": status["closed_rounds"]}
 
     def _look(self) -> None:
         """Read what is new, unless that was done just now."""
         started_s, is_last = time.monotonic(), self._is_over.is_set()
         if started_s < self._next_look_s and is_last == self._update.is_last:
             return
-        self._view = {"id": self._id, **self._reader.view(self._status())}
+        self._view = {"id": self._id, **self._contents.view(self._status())}
         text = json.dumps(self._view).encode()
         number = self._update.number + (text != self._update.text)
         self._update, self._next_look_s = Update(number, text, is_last), _next_s(started_s)
@@ -183,11 +180,9 @@ def _changed(directory: Path) -> _Times:
     return tuple([file.stat().st_mtime_ns if file.exists() else 0 for file in files])
 
 
-def _read_summary(directory: Path) -> _Entry | None:
+def _summary_entry(directory: Path) -> _Entry | None:
     """The same as `View.entry`, but without reading all rounds; None if the run is not over."""
-    try:
-        summary = json.loads((directory / "summary.json").read_text("utf-8"))
-    except FileNotFoundError:
+    if (summary := read_summary(directory)) is None:
         return None
     return {
         "name": summary["experiment"]["name"],

@@ -10,7 +10,7 @@ from comlad.session import Session
 
 
 def line(number: int, missing: Any = (), **rejected: str) -> str:
-    return json.dumps({"round": number, "missing": missing, "refused": rejected, "loss": 0.5})
+    return json.dumps({"round": number, "missing": missing, "rejected": rejected, "loss": 0.5})
 
 
 def config_error(*lines: str, rounds: int = 1) -> str:
@@ -30,7 +30,7 @@ def test_has_missing_and_rejected_replies_of_each_round() -> None:
 
 
 def test_has_devices_that_recovered_their_state() -> None:
-    record = json.dumps({"round": 0, "missing": [], "refused": {}, "recovered": [2, 0]})
+    record = json.dumps({"round": 0, "missing": [], "rejected": {}, "recovered": [2, 0]})
 
     (attendance,) = read_attendance([record], devices=3, rounds=1)
 
@@ -40,7 +40,7 @@ def test_has_devices_that_recovered_their_state() -> None:
 @pytest.mark.parametrize("key", ["recovered", "participants"])
 @pytest.mark.parametrize("device", [3, -1, "1", 0.0, True])
 def test_rejects_an_impossible_device(device: Any, key: str) -> None:
-    record = json.dumps({"round": 0, "missing": [], "refused": {}, key: [device]})
+    record = json.dumps({"round": 0, "missing": [], "rejected": {}, key: [device]})
 
     assert config_error(record) == f"line 1: device {device!r}: must be one of 0 to 2"
 
@@ -55,7 +55,7 @@ def test_rejects_an_impossible_device(device: Any, key: str) -> None:
     ],
 )
 def test_rejects_impossible_numbers_of_samples(key: str, samples: Any, reason: str) -> None:
-    record = json.dumps({"round": 0, "missing": [0], "refused": {}, "claimed": {key: samples}})
+    record = json.dumps({"round": 0, "missing": [0], "rejected": {}, "claimed": {key: samples}})
 
     assert config_error(record) == f"line 1: {reason}"
 
@@ -100,7 +100,7 @@ def test_suggests_how_to_repeat_an_unfinished_run() -> None:
         ([line(0), '{"round": 1}'], "line 2: no key 'missing': must be a line of rounds.jsonl"),
         ([line(0, 7)], "line 1: not a line of rounds.jsonl"),
         ([line(0, [[]])], "line 1: not a line of rounds.jsonl"),
-        (['{"round": 0, "missing": [], "refused": []}'], "line 1: not a line of rounds.jsonl"),
+        (['{"round": 0, "missing": [], "rejected": []}'], "line 1: not a line of rounds.jsonl"),
         ([line(0)[:20]], "line 1: not a line of rounds.jsonl"),
         (["[]"], "line 1: not a line of rounds.jsonl"),
         ([""], "line 1: not a line of rounds.jsonl"),

@@ -102,7 +102,7 @@ def test_continues_without_missing_devices() -> None:
 
     assert summary["rounds"] == 3
     assert [record.attendance.missing for record in records] == [{3}] * 3
-    assert summary["faults"]["by_device"] == {"3": {"missing": 3, "refused": 0}}
+    assert summary["faults"]["by_device"] == {"3": {"missing": 3, "rejected": 0, "stray": 0}}
 
 
 def test_keeps_the_model_if_replies_are_too_few() -> None:

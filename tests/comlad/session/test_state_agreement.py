@@ -131,7 +131,7 @@ class Cluster:
             elif draw >= lose and payload is not None:
                 accepted[device] = payload
         missing = [d for d in participants if d not in accepted and d not in rejected]
-        line = {"round": plan.round, "missing": missing, "refused": rejected}
+        line = {"round": plan.round, "missing": missing, "rejected": rejected}
         if plan.participants is not None:
             line["participants"] = plan.participants
         self.rounds_jsonl.append(json.dumps({**line, "recovered": recovered}))

@@ -38,7 +38,8 @@ def no_errors(browser: Browser) -> Iterator[None]:
 def run(tmp_path: Path) -> RunFiles:
     run = RunFiles(tmp_path / "run", rounds=4)
     far = {"distance": [0.5, 8.25, None], "seconds": [0.25, 0.5, None]}
-    run.add({"loss": 0.75, "accuracy": 0.5}, {"refused": {"2": "too large"}, "missing": [0]})
+    run.add({"loss": 0.75, "accuracy": 0.5, "stray": [[2, "late"]] * 2})
+    run.add({"rejected": {"2": "too large"}, "missing": [0]})
     run.add({"loss": 0.125, "accuracy": 0.875, "replies": far})
     return run
 
@@ -67,16 +68,16 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     rows = browser.texts("tbody tr")
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
     assert browser.texts("output") == ["0.125", "87.5%"]
-    assert browser.texts("#totals dd")[3:] == ["1.08 kB", "10.8 kB", "1", "1"]
+    assert browser.texts("#totals dd")[3:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
     assert rows[1].split("\t") == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
-    assert "1 message rejected; last: too large" in rows[2]
+    assert "1 reply rejected; 2 stray replies; last: too large" in rows[2]
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
 
 def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
     run = RunFiles(tmp_path)
     run.configure(name=HOSTILE, attack={"kind": HOSTILE})
-    run.add({"refused": {"0": HOSTILE}, "metrics": {HOSTILE: 1.0}})
+    run.add({"rejected": {"0": HOSTILE}, "metrics": {HOSTILE: 1.0}})
 
     browser.open(write_page(run.directory).as_uri())
     shown = browser.run("document.body.textContent")

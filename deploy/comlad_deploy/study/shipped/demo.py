@@ -4,9 +4,9 @@ from pathlib import Path
 from textwrap import fill
 
 from comlad.config import require
-from comlad_deploy.page import free_page
 from comlad_deploy.study import Changes, Runner, RunOptions, finish_study
 from comlad_deploy.study.shipped import study_file
+from comlad_deploy.view.browser import free_page
 from comlad_server.page import write_page
 
 __all__ = ["demo"]

@@ -16,7 +16,7 @@ const AXES = {
 const increments = (smallest) => Array.from({ length: 308 - smallest }, (_, i) =>
   [1, 2, 5].map((digit) => Number(`${digit}e${smallest + i}`))).flat();
 const INCREMENTS = increments(-16);
-const NO_METRICS = ['rounds', 'seconds', 'missing', 'refused'];
+const NO_METRICS = ['rounds', 'seconds', 'accepted', 'missing', 'rejected', 'stray'];
 
 const SHARES = { min: { pad: 0.1, hard: 0 }, max: { pad: 0.1, hard: 1 } }; // no accuracy of 120 %
 

@@ -10,16 +10,18 @@ let showsByzantine = false;
 function condition(device, isRunOver) {
   if (!isRunOver && device.connected === false) return ['○ not connected', 3];
   if (!isRunOver && device.late) return ['◐ late', 2];
-  if (device.refused && !device.answered) return ['✕ rejected', 4];
-  if (device.missing && !device.answered) return ['○ never replied', 3];
+  if (device.rejected && !device.accepted) return ['✕ rejected', 4];
+  if (device.missing && !device.accepted) return ['○ never replied', 3];
   if (!isRunOver && device.connected) return ['● connected', 0];
-  return device.answered ? ['✓ replied', 0] : ['– no reply', 1]; // such as before the first round
+  return device.accepted ? ['✓ replied', 0] : ['– no reply', 1]; // such as before the first round
 }
 
-function faults({ missing, refused, reason }) {
+function faults({ missing, rejected, stray, reason }) {
+  const replies = (value) => (value === 1 ? 'reply' : 'replies');
   return [
-    missing && `${count(missing)} ${missing === 1 ? 'reply' : 'replies'} missing`,
-    refused && `${plural(refused, 'message')} rejected`,
+    missing && `${count(missing)} ${replies(missing)} missing`,
+    rejected && `${count(rejected)} ${replies(rejected)} rejected`,
+    stray && `${count(stray)} stray ${replies(stray)}`,
     reason && `last: ${reason}`,
   ].filter(Boolean).join('; ');
 }
@@ -71,7 +73,7 @@ function renderDevices({ experiment, status, byzantine }) {
   for (const device of devices) {
     const [text, severity] = condition(device, isOver(status.state));
     // Of two in the same condition, the one with more faults is worse.
-    device.severity = severity + 1 - 1 / (1 + device.refused + device.missing);
+    device.severity = severity + 1 - 1 / (1 + device.rejected + device.missing + device.stray);
     device.condition = text;
   }
   const columns = COLUMNS.filter((column) =>
@@ -107,16 +109,13 @@ function renderDevices({ experiment, status, byzantine }) {
 }
 
 /** What the numbers in the table leave out. */
-function tableNote({ devices, bytes: { up, down }, counted_rounds: counted, closed_rounds: closed }) {
+function tableNote({ devices, bytes: { up, down } }) {
   const shared = (direction, total) => devices.reduce(
     (rest, device) => rest - device.bytes[direction].message, total);
   const [sent, received] = [shared('up', up.message), shared('down', down.message)];
-  return [
-    counted < closed && `Faults and bytes are since round ${count(closed - counted + 1)}, with which
-      the server resumed the run.`,
-    (sent || received) && `Devices in one process share a connection: ${bytes(received)} that they
-      received together, and ${bytes(sent)} that they sent, are in no row.`,
-  ].filter(Boolean).join(' ').replace(/\s+/g, ' ');
+  if (!sent && !received) return '';
+  return `Devices in one process share a connection: ${bytes(received)} that they received `
+    + `together, and ${bytes(sent)} that they sent, are in no row.`;
 }
 
 function newRow() {

@@ -3,7 +3,7 @@
 // outside only becomes the text of an element, never HTML.
 
 const inlined = JSON.parse(find('views').textContent);
-const views = new Map(); // by the id of the run, as comlad_server.page._runs gives them
+const views = new Map(); // by the id of the run, as comlad_server.page._contents gives them
 let runs = []; // {id, name, state, closed, rounds} of all runs, the newest first
 let shown; // the id of the run on the page
 const compared = new Set(); // ids of others whose curves are drawn
@@ -131,9 +131,13 @@ function show(id) {
     render();
   };
   // The browser connects again by itself, unless the server answered with an error.
-  events.onerror = () => notify(isOver(views.get(id)?.status.state)
-    ? 'The server has ended. This page keeps what it shows.'
-    : 'The server does not answer. This page keeps the last state and tries again.');
+  events.onerror = () => {
+    notify(isOver(views.get(id)?.status.state)
+      ? 'The server has ended. This page keeps what it shows.'
+      : 'The server does not answer. This page keeps the last state and tries again.');
+    // An EventSource does not tell the reason.
+    if (!views.has(id)) ask(`runs/${encodeURIComponent(id)}`).catch(complain);
+  };
 }
 
 /**

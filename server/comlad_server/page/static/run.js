@@ -28,7 +28,11 @@ function describe(experiment) {
   ].filter(Boolean).join(' · ');
 }
 
-function renderRun({ experiment, status, totals }) {
+/** The speed that a running server has measured last, or else that of the whole run. */
+const roundsPerSecond = (status) =>
+  (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
+
+function renderRun({ experiment, status }) {
   const { state, rounds, closed_rounds: closed } = status;
   const progress = isOver(state) ? STATES[state] : percent(closed / rounds, 0);
   document.title = `${progress} ${experiment.name}`;
@@ -37,31 +41,32 @@ function renderRun({ experiment, status, totals }) {
   write(find('state'), STATES[state] ?? state);
   find('state').className = state;
   find('progress').value = closed / rounds;
-  const left = state === 'training' && (rounds - closed) / status.rounds_per_second;
+  const left = state === 'training' && (rounds - closed) / roundsPerSecond(status);
   const rest = left && Number.isFinite(left) ? `, about ${duration(Math.ceil(left))} left` : '';
   write(find('closed'), `round ${count(closed)} of ${count(rounds)}${rest}`);
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
 
-  renderTotals(status, totals);
+  renderTotals(status);
   const tables = Object.entries(experiment).map(([name, table]) => toml(name, table));
   tables.sort((one, other) => one.startsWith('\n') - other.startsWith('\n')); // single keys first
   write(find('experiment'), tables.join('\n'));
 }
 
-function renderTotals(status, totals) {
-  const { devices, state, closed_rounds: closed } = status;
+function renderTotals(status) {
+  const { devices, state } = status;
   const connected = devices.filter((device) => device.connected).length;
-  const speed = isOver(state) ? closed / totals.seconds : status.rounds_per_second;
+  const speed = roundsPerSecond(status);
   const texts = {
-    'Training time': duration(totals.seconds),
+    'Training time': duration(status.seconds),
     Speed: speed && Number.isFinite(speed) ? `${number(speed, 3)} rounds/s` : '–',
     Devices: isOver(state) || devices[0].connected === null
       ? count(devices.length) : `${count(connected)} of ${count(devices.length)} connected`,
-    'Devices sent': bytes(totals.up_message_bytes),
-    'Devices received': bytes(totals.down_message_bytes),
-    'Missing replies': count(totals.missing),
-    'Rejected messages': count(totals.refused),
+    'Devices sent': bytes(status.bytes.up.message),
+    'Devices received': bytes(status.bytes.down.message),
+    'Missing replies': count(status.faults.missing),
+    'Rejected replies': count(status.faults.rejected),
+    'Stray replies': count(status.faults.stray),
   };
   const list = find('totals');
   if (!list.children.length) {

@@ -5,8 +5,8 @@ from run_events import Event
 from samples import small
 
 from comlad.session import Session
-from comlad_server._checkpointing import CheckpointWriter, RunTotals
-from comlad_server.checkpoints import Checkpoints, find_checkpoint
+from comlad_server._recorder import CheckpointWriter
+from comlad_server.checkpoints import Checkpoints, ServerTotals, find_checkpoint
 from comlad_server.result_files import Results
 
 PREPARED = small("rounds=100")
@@ -17,7 +17,7 @@ async def run_rounds(
 ) -> list[set[int]]:
     """Run some rounds with checkpoints, as the server does; returns what devices are told."""
     announced: list[set[int]] = []
-    session, totals = Session(PREPARED), RunTotals(5)
+    session, totals = Session(PREPARED), ServerTotals(5)
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
         writer = CheckpointWriter(checkpoints, results, totals, events.append, announced.append)
@@ -77,7 +77,7 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     checkpoint = find_checkpoint(tmp_path, PREPARED)
     assert checkpoint is not None
 
-    totals = RunTotals(5)
+    totals = ServerTotals(5)
     totals.restore(checkpoint, repeated_rounds=2)
 
     assert totals.strangers == 7

@@ -1,23 +1,33 @@
 """Write the rounds of runs and studies to a tracker."""
 
 import json
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from select import select
+from socket import socket
 from typing import Any
 
 from comlad.config import read_toml, unreadable
 from comlad.errors import ConfigError
-from comlad.results import progress
-from comlad.runs import RoundRecord
-from comlad_deploy.tracking._trackers import Kind, TrackedRun, check_installed, open_tracker
+from comlad.runs import REPLY_KINDS, RunReader, read_summary
+from comlad_deploy.view.trackers import Kind, TrackedRun, check_installed, open_tracker
+from comlad_server.side_process import SideProcess, run_beside
 
+__all__ = ["track", "tracked"]
+
+logger = logging.getLogger(__name__)
+
+# How long a tracker may take to store the last rounds.
+_PATIENCE_S = 30.0
 _POLL_S = 0.5
 
 # Trackers show names with the same beginning together, and TensorBoard opens the first two groups:
 # accuracy and loss.
-_GROUPS = {"missing": "replies", "refused": "replies"}
+_GROUPS = dict.fromkeys(REPLY_KINDS, "replies")
 
 # Waits for at most so many seconds; returns whether the run is over.
 WaitForEnd = Callable[[float], bool]
@@ -47,12 +57,46 @@ def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None
             track_run(directory, kind, _wait_for(directory) if follow else _is_over)
 
 
+@contextmanager
+def tracked(
+    kind: Kind | None, directory: Path, hidden: bool = False
+) -> Iterator[Callable[[], None]]:
+    """Write the run of this block to a tracker, in a side process that runs this module.
+
+    Yields the function that starts the process, once. Call it at the events of the run: before the
+    first, an earlier run's files may be there.
+
+    Args:
+        kind: The tracker; None: none.
+        directory: The run's.
+        hidden: Do not print where the run is shown.
+    """
+    process: SideProcess | None = None
+
+    def start() -> None:
+        nonlocal process
+        if kind is not None and process is None:
+            process = SideProcess([__name__, kind, str(directory)], warn)
+
+    def warn(reason: str) -> None:
+        again = f"comlad track {directory} --to {kind}"
+        logger.warning("--track %s: failed (%s); %s writes the whole run", kind, reason, again)
+
+    try:
+        yield start
+    finally:
+        if process is not None:
+            output = process.end(_PATIENCE_S)
+            print("" if hidden else output, end="")
+
+
 def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
     """Write the rounds of a run to a tracker, also those that are added until it is over."""
     file = directory / "experiment.toml"
     parameters = dict(_flatten(read_toml(file)))
     run = TrackedRun(str(parameters["name"]), parameters, directory, file.stat().st_mtime)
-    _write(kind, run, _follow(directory / "rounds.jsonl", wait_for_end))
+    next(RunReader(directory).read(), None)  # no empty run in the tracker if it cannot be read
+    _write(kind, run, _follow(RunReader(directory), wait_for_end))
 
 
 def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -> None:
@@ -71,35 +115,15 @@ def _grouped(name: str) -> str:
     return name if group is None else f"{group}/{name}"
 
 
-class _Rewound(Exception):
-    """Rounds that were read are no longer in the file: the run was resumed from a checkpoint."""
-
-
-def _follow(file: Path, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
+def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
     """The numbers of each round, once: those that a resumed run repeats are left out."""
-    closed = 0.0
-    while True:
-        try:
-            for values in progress(_records(file, wait_for_end)):
-                if values["rounds"] > closed:
-                    closed = values["rounds"]
-                    yield values
-            return
-        except _Rewound:
-            continue
-
-
-def _records(file: Path, wait_for_end: WaitForEnd) -> Iterator[RoundRecord]:
-    is_over, position, last = False, 0, b""
+    closed, is_over = 0, False
     while not is_over:
         is_over = wait_for_end(_POLL_S)  # before reading, so that no last round is left out
-        with file.open("rb") as lines:
-            lines.seek(position - len(last))
-            if lines.read(len(last)) != last:
-                raise _Rewound
-            while (line := lines.readline()).endswith(b"\n"):
-                position, last = position + len(line), line
-                yield RoundRecord.from_json(json.loads(line))
+        for record in run.read():
+            if record.round >= closed:
+                closed = record.round + 1
+                yield run.totals.row(record)
 
 
 def _is_over(seconds: float) -> bool:
@@ -114,9 +138,7 @@ def _wait_for(directory: Path) -> WaitForEnd:
 
     def has_ended() -> bool:
         nonlocal is_stopped
-        try:
-            summary = json.loads((directory / "summary.json").read_text("utf-8"))
-        except FileNotFoundError:
+        if (summary := read_summary(directory)) is None:
             is_stopped = False
             return False
         if "stopped" not in summary or not has_checkpoint(directory, summary["rounds"]):
@@ -136,7 +158,7 @@ def _wait_for(directory: Path) -> WaitForEnd:
 
 
 def _read_study(directory: Path) -> list[tuple[TrackedRun, list[dict[str, float]]]]:
-    """Each run of a study, and its numbers at each evaluation by the names of `progress`."""
+    """Each run of a study, and its numbers at each evaluation by the names of `Totals.row`."""
     file = directory / "results.json"
     try:
         study = json.loads(file.read_text("utf-8"))
@@ -182,3 +204,12 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", json.dumps(value) if isinstance(value, list) else value
+
+
+def _main(link: socket, kind: Kind, directory: str) -> None:
+    """Track a run until the socket ends."""
+    track_run(Path(directory), kind, lambda seconds: any(select([link], [], [], seconds)))
+
+
+if __name__ == "__main__":
+    run_beside(_main, niceness=10)

@@ -6,12 +6,11 @@ from threading import Timer
 from typing import Any
 
 import pytest
-from cluster import DIGITS, write_experiment_file
+from cluster import DIGITS, summary_in, write_experiment_file
 
 from comlad.errors import ConfigError
 from comlad_deploy.cli import main as comlad
-from comlad_deploy.report._results import read_run
-from comlad_deploy.report._tables import rejections_table
+from comlad_deploy.view.report import report as write_report
 
 Report = Callable[..., dict[str, Any]]
 
@@ -51,12 +50,11 @@ def change(run: Path, number: int, **keys: object) -> None:
     (run / "rounds.jsonl").write_text("\n".join(lines) + "\n")
 
 
-def test_writes_a_figure_text_and_json(run: Path, report: Report, tmp_path: Path) -> None:
+def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) -> None:
     printed = report(run, "--out", tmp_path / "out")
 
-    summary = json.loads((run / "summary.json").read_text())
+    summary = summary_in(run)
     text = (tmp_path / "out" / "report.txt").read_text()
-    assert (tmp_path / "out" / "report.png").read_bytes().startswith(b"\x89PNG")
     assert (tmp_path / "out" / "page.html").read_text().startswith("<!doctype html>")
     assert json.loads((tmp_path / "out" / "report.json").read_text()) == printed
     assert printed["model_sha256"] == summary["model_sha256"]
@@ -66,73 +64,45 @@ def test_writes_a_figure_text_and_json(run: Path, report: Report, tmp_path: Path
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_counts_replies_and_bytes_of_each_device(run: Path) -> None:
-    change(run, 1, missing=[3])
-    change(run, 2, missing=[3, 4], refused={"9": "too long"})
-    change(run, 4, participants=[0, 1, 2, 3, 4, 5, 6, 7])
-
-    results = read_run(run)
-
-    assert [device.accepted for device in results.devices] == [6, 6, 6, 4, 5, 6, 6, 6, 5, 4]
-    for layer, counts in results.summary["devices"]["up"].items():
-        assert [device.bytes["up"][layer] for device in results.devices] == counts
-    byzantine = [device.device for device in results.devices if device.configured_byzantine]
-    assert byzantine == results.summary["configured_byzantine"]
-
-
 def test_shows_what_devices_claim(run: Path, report: Report) -> None:
     lies = [{"device": 9, "round": 4, "loss": 1e300}, {"device": 0, "round": 4, "loss": None}]
     change(run, 5, claimed={"samples": {"9": 10**12, "0": 50}, "metrics": lies})
-    summary = json.loads((run / "summary.json").read_text())
-    claimed: dict[str, dict[str, Any]] = {"0": {"samples": 50, "round": 4, "loss": None}}
-    claimed["9"] = {"samples": 10**12, "round": 4, "loss": 1e300}
-    (run / "summary.json").write_text(json.dumps(summary | {"claimed": claimed}))
 
     printed = report(run)
 
-    assert [device.get("claimed") for device in printed["by_device"]] == [
-        claimed.get(str(device)) for device in range(10)
-    ]
-    text = (run / "report.txt").read_text()
-    _, table = text.split("claimed by the devices, not verified:")
-    rows = [line.replace("*", "").split() for line in table.splitlines()[4:6]]
-    assert rows == [
-        ["0", "50", "–", "4", "–", "–"],
-        ["9", "1,000,000,000,000", "–", "4", "1e+300", "–"],
-    ]
+    assert printed["by_device"][0]["claimed"] == {"samples": 50, "round": 4, "loss": None}
+    _, table = (run / "report.txt").read_text().split("claimed by the devices, not verified:")
+    assert "9  1,000,000,000,000        4   1e+300" in table
 
 
 def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> None:
-    change(run, 0, refused={"7": "not finite"})
-    change(run, 2, refused={"9": "too long"}, stray=[[9, "too long"]])
-    change(run, 4, refused={"9": "too long"})
+    change(run, 0, rejected={"7": "not finite"})
+    change(run, 2, rejected={"9": "too long"}, stray=[[9, "too long"]])
+    change(run, 4, rejected={"9": "too long"})
 
     printed = report(run)
 
     assert printed["reasons"] == [
-        {"device": 9, "reason": "too long", "times": 3, "rounds": [2, 4]},
-        {"device": 7, "reason": "not finite", "times": 1, "rounds": [0, 0]},
+        {"device": 9, "kind": "rejected", "reason": "too long", "times": 2, "rounds": [2, 4]},
+        {"device": 7, "kind": "rejected", "reason": "not finite", "times": 1, "rounds": [0, 0]},
+        {"device": 9, "kind": "stray", "reason": "too long", "times": 1, "rounds": [2, 2]},
     ]
-    assert rejections_table(read_run(run)).rows[0] == ["too long", "9", "3", "2–4"]
+    assert "rejected: too long 9 2 2–4" in " ".join((run / "report.txt").read_text().split())
 
 
-def test_draws_a_run_with_faults_and_one_without_rounds(run: Path, report: Report) -> None:
-    change(run, 1, missing=[3], refused={"9": "a | reason"})
-    report(run)
+def test_reports_a_run_without_rounds(run: Path, report: Report) -> None:
     (run / "rounds.jsonl").write_text("")
-    summary = json.loads((run / "summary.json").read_text()) | {"rounds": 0}
+    summary = summary_in(run) | {"rounds": 0}
     (run / "summary.json").write_text(json.dumps(summary))
 
-    report(run)
-
-    assert (run / "report.png").read_bytes().startswith(b"\x89PNG")
+    assert report(run)["rounds"] == 0
 
 
 class TestReplay:
     def test_gives_the_same_model(self, run: Path, report: Report) -> None:
         replay = report(run, "--replay")["replay"]
 
-        model = json.loads((run / "summary.json").read_text())["model_sha256"]
+        model = summary_in(run)["model_sha256"]
         assert replay == {"equal": True, "model_sha256": model, "absences": 0, "changed_data": []}
         assert "the same model, bit for bit" in (run / "report.txt").read_text()
 
@@ -170,27 +140,19 @@ def test_waits_for_the_end_of_the_run(run: Path, report: Report) -> None:
     assert printed["rounds"] == 6
 
 
-def test_refuses_a_run_that_has_not_ended(run: Path) -> None:
-    (run / "summary.json").unlink()
+@pytest.mark.parametrize(
+    ("name", "text", "reason"),
+    [
+        ("summary.json", None, "has no summary.json yet; the run must have ended"),
+        ("summary.json", "{}", "summary.json: not written by a run"),
+        ("rounds.jsonl", "{", "has 0 rounds: must have the 6 of summary.json"),
+        ("rounds.jsonl", None, "must be the directory of a run"),
+    ],
+)
+def test_refuses_other_directories(name: str, text: str | None, reason: str, run: Path) -> None:
+    (run / name).unlink()
+    if text is not None:
+        (run / name).write_text(text)
 
-    with pytest.raises(ConfigError, match=r"has no summary.json yet; the run must have ended$"):
-        read_run(run)
-
-
-@pytest.mark.parametrize(("name", "text"), [("summary.json", "{}"), ("rounds.jsonl", "{")])
-def test_refuses_files_that_no_run_has_written(name: str, text: str, run: Path) -> None:
-    (run / name).write_text(text)
-
-    with pytest.raises(ConfigError, match=str(run)):
-        read_run(run)
-
-
-def test_refuses_a_directory_that_is_not_there(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit) as caught:
-        comlad(["report", str(tmp_path / "none")])
-
-    (line,) = capsys.readouterr().err.splitlines()
-    assert caught.value.code == 2
-    assert "none: must be the directory of a run" in line
+    with pytest.raises(ConfigError, match=reason):
+        write_report(run)

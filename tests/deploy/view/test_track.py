@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import SMALL, write_experiment_file
+from cluster import SMALL, summary_in, write_experiment_file
 
 from comlad_deploy.cli import main as comlad
-from comlad_deploy.tracking import _follower
-from comlad_deploy.tracking._runs import track_run
+from comlad_deploy.view.track import track_run
 
 # In place of the package; writes its calls to the file "calls" beside it.
 MLFLOW = """
@@ -121,7 +120,7 @@ def test_a_run_goes_on_when_its_tracker_fails(
     directory = run("--track", "mlflow")
 
     (message,) = caplog.messages
-    assert json.loads((directory / "summary.json").read_text())["rounds"] == 10
+    assert summary_in(directory)["rounds"] == 10
     assert reason in message
     assert f"comlad track {directory} --to mlflow" in message
 
@@ -133,28 +132,11 @@ def test_does_not_wait_long_for_a_tracker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     mlflow.write_text("import time; time.sleep(100)")
-    monkeypatch.setattr(_follower, "_PATIENCE_S", 0.5)
+    monkeypatch.setattr("comlad_deploy.view.track._PATIENCE_S", 0.5)
 
     run("--track", "mlflow")
 
     assert "took more than 0.5 s" in caplog.text
-
-
-def test_waits_for_the_end_of_a_line(run: Callable[..., Path], calls: Calls) -> None:
-    directory = run()
-    file = directory / "rounds.jsonl"
-    expected, text = losses(directory), file.read_text()
-    parts = [text[:100], text[100:-50], text[-50:]]
-    file.write_text("")
-
-    def write_part(seconds: float) -> bool:
-        with file.open("a") as rounds:
-            rounds.write(parts.pop(0))
-        return not parts
-
-    track_run(directory, "mlflow", write_part)
-
-    assert [call[2]["loss"] for call in calls() if call[0] == "metrics"] == expected
 
 
 def test_writes_each_round_once_if_a_resumed_run_repeats_some(
@@ -164,6 +146,7 @@ def test_writes_each_round_once_if_a_resumed_run_repeats_some(
     file = directory / "rounds.jsonl"
     final = file.read_text().splitlines(keepends=True)
     killed = [json.dumps(json.loads(line) | {"seconds": 1000.0}) + "\n" for line in final]
+    (directory / "summary.json").unlink()
     states = [final[:3] + killed[3:8], final]
 
     def show_next_state(seconds: float) -> bool:

@@ -2,19 +2,19 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import grpc.aio
 
 from comlad.experiment import Experiment
+from comlad.runs import RunState
 from comlad_server._events import Event, Observer, fan_out
 from comlad_server._peers import Peers
-from comlad_server.operations._log import EventLog
+from comlad_server.checkpoints import Checkpoint
+from comlad_server.operations._log import EventLog, log_table
 from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._services import HealthService, WatchService
-from comlad_server.operations._status import RunState
-from comlad_server.operations._table import TableLog
 from comlad_server.operations._tracker import StatusTracker
 from comlad_server.page import Page
 
@@ -26,10 +26,13 @@ class Operations:
         experiment: The experiment.
         observer: Another observer of the events.
         peers: Admits watchers.
+        resumed: The checkpoint from which the run continues.
     """
 
-    def __init__(self, experiment: Experiment, observer: Observer, peers: Peers) -> None:
-        self._tracker = StatusTracker(experiment)
+    def __init__(
+        self, experiment: Experiment, observer: Observer, peers: Peers, resumed: Checkpoint | None
+    ) -> None:
+        self._tracker = StatusTracker(experiment, resumed)
         self._watch = WatchService(self._tracker, peers)
         self._health = HealthService()
         log = EventLog(experiment.devices.count)
@@ -62,7 +65,8 @@ class Operations:
             stack.callback(self._health.end)
             stack.push_async_callback(self._watch.end)
             if table_s is not None:
-                await stack.enter_async_context(_write_tables(TableLog(self._tracker), table_s))
+                stack.callback(lambda: log_table(self._tracker.status()))
+                stack.callback(asyncio.create_task(self._log_tables(table_s)).cancel)
             yield metrics
 
     @asynccontextmanager
@@ -77,13 +81,22 @@ class Operations:
             yield
             return
         self._page = page
-        page.start(directory, tracker=self._tracker, is_healthy=lambda: self._is_healthy)
+        page.start(
+            directory,
+            status=lambda: self._tracker.status().to_json(),
+            is_healthy=lambda: self._is_healthy,
+        )
         self.observe({"event": "page", "url": page.url})
         try:
             yield
         finally:
             is_stopped = self._tracker.status().state is RunState.STOPPED
             await asyncio.to_thread(page.end, at_once=is_stopped)
+
+    async def _log_tables(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            log_table(self._tracker.status())
 
     def _set_health(self, event: Event) -> None:
         match event["event"]:
@@ -94,22 +107,3 @@ class Operations:
                 self._health.end()
                 if event["event"] == "stopping" and self._page is not None:
                     self._page.hurry()
-
-
-@asynccontextmanager
-async def _write_tables(log: TableLog, seconds: float) -> AsyncIterator[None]:
-    """Write a table at this interval while the block runs, and at its end."""
-
-    async def write() -> None:
-        while True:
-            await asyncio.sleep(seconds)
-            log.write()
-
-    task = asyncio.create_task(write())
-    try:
-        yield
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
-        log.write()

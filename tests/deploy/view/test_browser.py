@@ -13,7 +13,7 @@ import pytest
 from cluster import PATIENCE_S, SMALL, comlad, run_comlad, write_experiment_file
 
 from comlad.errors import ConfigError
-from comlad_deploy.page import free_page, show_runs
+from comlad_deploy.view.browser import free_page, show_runs
 
 # Reads what a page reads, and keeps the last view.
 BROWSER = """

@@ -10,6 +10,8 @@ from typing import Literal, Protocol
 
 from comlad.config import invalid
 
+__all__ = ["Kind", "TrackedRun", "check_installed", "open_tracker"]
+
 Kind = Literal["tensorboard", "mlflow", "wandb"]
 
 # At the end of the names of our event files, which a later call replaces.

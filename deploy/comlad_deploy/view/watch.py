@@ -14,13 +14,16 @@ import grpc.aio
 
 from comlad.config import WATCHER, check_address, is_loopback, read_keys
 from comlad.errors import ComladError, ConfigError
+from comlad.runs import RunState, RunStatus
 from comlad.v1 import watch_pb2 as pb
-from comlad_deploy.watch._status import Show, status_as_json, status_line
+from comlad_deploy.view._status_text import Show, live_table, status_line
 from comlad_device.connection import NoServerError, ServerRefusedError, connected
 
+__all__ = ["WatchError", "watch"]
+
 _METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
-# Without RUN_STATE_STOPPED: another server may resume a stopped run.
-_FINAL_STATES = (pb.RUN_STATE_FINISHED, pb.RUN_STATE_FAILED)
+# Without STOPPED: another server may resume a stopped run.
+_FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
 _ONCE_TIMEOUT_S = 5.0
 _RETRY_S = 1.0
 _RETRIED = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL}
@@ -63,11 +66,11 @@ def watch(
     keys = None if keys is None else read_keys(keys, WATCHER).directory
     with _display(as_json, once) as show:
         last = asyncio.run(_follow(server, keys, show, once=once))
-    if last.state == pb.RUN_STATE_FAILED and not once:
+    if last.state == RunState.FAILED and not once:
         raise WatchError(f"the run failed: {last.reason}")
 
 
-async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> pb.WatchResponse:
+async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> RunStatus:
     """Show each status until the run ends, and return the last one; reconnects if necessary."""
     timeout_s = _ONCE_TIMEOUT_S if once else None
     while True:
@@ -76,8 +79,8 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
                 call = channel.unary_stream(
                     _METHOD, pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
                 )
-                async for status in call(pb.WatchRequest(), timeout=timeout_s):
-                    show(status)
+                async for response in call(pb.WatchRequest(), timeout=timeout_s):
+                    show(status := _read_status(response))
                     if once or status.state in _FINAL_STATES:
                         return status
         except (NoServerError, ServerRefusedError) as error:
@@ -93,23 +96,28 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
         await asyncio.sleep(_RETRY_S)
 
 
+def _read_status(response: pb.WatchResponse) -> RunStatus:
+    try:
+        return RunStatus.from_json(json.loads(response.json))
+    except (KeyError, TypeError, ValueError) as error:
+        raise WatchError("unknown status: the server must have this version of comlad") from error
+
+
 @contextmanager
 def _display(as_json: bool, once: bool) -> Iterator[Show]:
     """Yield the function that shows each status."""
     if as_json:
         yield _print_json
     elif sys.stdout.isatty() and find_spec("rich"):
-        from comlad_deploy.watch._table import live_table
-
         with live_table(once) as show:
             yield show
     else:
         yield LinePrinter().show
 
 
-def _print_json(status: pb.WatchResponse | None) -> None:
+def _print_json(status: RunStatus | None) -> None:
     if status is not None:
-        print(json.dumps(status_as_json(status)), flush=True)
+        print(json.dumps(status.to_json()), flush=True)
 
 
 class LinePrinter:
@@ -117,9 +125,9 @@ class LinePrinter:
 
     def __init__(self) -> None:
         self._printed_s = -_LINE_INTERVAL_S
-        self._state = pb.RUN_STATE_UNSPECIFIED
+        self._state: RunState | None = None
 
-    def show(self, status: pb.WatchResponse | None) -> None:
+    def show(self, status: RunStatus | None) -> None:
         now = time.monotonic()
         if status is None:
             print("connection to the server lost; trying again", flush=True)

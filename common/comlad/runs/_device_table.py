@@ -1,0 +1,132 @@
+"""The table of a run's devices as text, for the server's log, `comlad watch` and the report."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Literal
+
+from comlad.runs._bytes import Bytes
+from comlad.runs._status import DeviceStatus, RunStatus
+from comlad.runs._totals import REPLY_KINDS
+
+BYTE_UNITS = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+
+# Groups of columns. "bytes" has the outermost layer of each direction, "layers" all of them.
+Group = Literal["state", "replies", "bytes", "layers", "claimed", "measured", "reason"]
+
+_CLAIM_FORMATS = {"samples": ",", "held_out": ",", "round": "", "loss": ".4g", "accuracy": ".1%"}
+
+
+def device_table(
+    status: RunStatus,
+    groups: Sequence[Group],
+    *,
+    limit: int = 40,
+    width: int | None = None,
+    marked: Collection[int] = (),
+) -> list[str]:
+    """The lines of the table: two of headings, one for each device, and up to three of sums.
+
+    Args:
+        status: The run's.
+        groups: The columns; empty ones are left out, and "reason" is always the last.
+        limit: The number of devices with a row. Of more, those are shown that are offline or late,
+            then those with most faults, then those that sent most.
+        width: Groups that would make lines longer are left out, and reasons are cut; None: any.
+        marked: The ids of devices that get an asterisk.
+    """
+    ranked = sorted(status.devices, key=_rank)
+    rows = {f"{'* ' * (row.device in marked)}{row.device}": row for row in sorted(ranked[:limit])}
+    if "replies" in groups:
+        rows.update(_sum_rows(status, ranked[limit:]))
+    lines = _join([""] * (2 + len(rows)), [["", "device", *rows]], gap=0)
+    for group in groups:
+        longer = _join(lines, _columns(group, [*rows.values()]))
+        if width is None or len(longer[0]) <= width:
+            lines = longer
+    if "reason" in groups and any(row.reason for row in rows.values()):
+        reasons = ["", "last fault", *(row.reason for row in rows.values())]
+        lines = [f"{line}  {reason}"[:width] for line, reason in zip(lines, reasons, strict=True)]
+    return [line.rstrip() for line in lines]
+
+
+def _rank(device: DeviceStatus) -> tuple[bool, int, int]:
+    faults = device.missing + device.rejected + device.stray
+    return _state(device) not in ("offline", "late"), -faults, -device.bytes["up"]["message"]
+
+
+def _state(device: DeviceStatus) -> str:
+    return "late" if device.late else {True: "online", False: "offline", None: ""}[device.connected]
+
+
+def _sum_rows(
+    status: RunStatus, hidden: Sequence[DeviceStatus]
+) -> Iterator[tuple[str, DeviceStatus]]:
+    """The devices without a row, the bytes that devices of a process share, and the whole run."""
+    if hidden:
+        yield f"{len(hidden)} more", _sum(hidden)
+    own = _sum(status.devices)
+    shared = {
+        way: {layer: status.bytes[way][layer] - count for layer, count in layers.items()}
+        for way, layers in own.bytes.items()
+    }
+    if any(layers["message"] for layers in shared.values()):
+        yield "shared", DeviceStatus(-1, 0, 0, 0, 0, shared)
+    yield "all", own._replace(bytes=status.bytes)
+
+
+def _sum(devices: Sequence[DeviceStatus]) -> DeviceStatus:
+    """The replies and bytes of several devices, with the id −1."""
+    accepted, missing, rejected, stray = (
+        sum(getattr(device, kind) for device in devices) for kind in REPLY_KINDS
+    )
+    counts: Bytes = {
+        way: {layer: sum(device.bytes[way][layer] for device in devices) for layer in layers}
+        for way, layers in devices[0].bytes.items()
+    }
+    return DeviceStatus(-1, accepted, missing, rejected, stray, counts)
+
+
+def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
+    """Two headings and the cells of each column of a group."""
+    match group:
+        case "state":
+            yield ["", "", *map(_state, rows)]
+            yield ["last", "round", *(_cell(row.last_round) for row in rows)]
+        case "replies":
+            for kind in REPLY_KINDS:
+                yield ["", kind, *(_cell(getattr(row, kind)) for row in rows)]
+        case "bytes" | "layers":
+            for way in ("up", "down"):
+                layers = [*rows[-1].bytes[way]] if group == "layers" else [*rows[0].bytes[way]][-1:]
+                yield from _byte_columns(rows, way, layers)
+        case "claimed":
+            for name, form in _CLAIM_FORMATS.items():
+                yield ["claimed", name, *(_cell(row.claimed.get(name), form) for row in rows)]
+        case "measured":
+            yield ["", "distance", *(_cell(row.distance, ".4g") for row in rows)]
+            yield ["", "seconds", *(_cell(row.seconds, ".3g") for row in rows)]
+
+
+def _byte_columns(
+    rows: Sequence[DeviceStatus], way: str, layers: Sequence[str]
+) -> Iterator[list[str]]:
+    """Bytes of a direction, in the smallest unit in which a device has at most four digits."""
+    largest = max(max(row.bytes[way].values()) for row in rows if row.device >= 0)
+    unit = next((unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size), "TB")
+    size, form = BYTE_UNITS[unit], ".0f" if unit == "B" else ".1f"
+    for layer in layers:
+        counts = (row.bytes[way].get(layer) for row in rows)
+        heading = f"{way} {unit}" if layer == layers[0] else ""
+        yield [heading, layer, *(_cell(count and count / size, form) for count in counts)]
+
+
+def _cell(number: float | None, form: str = "") -> str:
+    return "" if number is None else format(number, form)
+
+
+def _join(lines: list[str], columns: Iterable[list[str]], gap: int = 2) -> list[str]:
+    """Append the columns that are not empty, aligned to the right."""
+    for column in columns:
+        if any(column[2:]):
+            width = gap + max(map(len, column))
+            lines = [line + cell.rjust(width) for line, cell in zip(lines, column, strict=True)]
+    return lines

@@ -1,0 +1,168 @@
+"""The sums over the rounds of a run. Every file, table and metric has its numbers from here."""
+
+import json
+import math
+from collections.abc import Callable, Mapping
+from operator import add
+from typing import Any, TypeVar
+
+from comlad.runs._bytes import Bytes, DeviceBytes
+from comlad.runs._metrics import Metrics
+from comlad.runs._records import RoundRecord
+
+# A device's first reply to a round is accepted or rejected; without one it is missing. A message
+# that is no first reply to the open round is stray.
+FAULTS = ("missing", "rejected", "stray")
+REPLY_KINDS = ("accepted", *FAULTS)
+
+_DIRECTIONS = ("up", "down")
+
+T = TypeVar("T")
+
+
+class Totals:
+    """The sums over the rounds of a run, and the latest values of what cannot be added.
+
+    Lists are by device id. All attributes are JSON values, whose size does not grow with the
+    rounds. A layer of bytes is left out if it was not counted in some round with messages.
+
+    Args:
+        devices: N.
+    """
+
+    def __init__(self, devices: int) -> None:
+        self.devices = devices
+        self.rounds, self.seconds = 0, 0.0
+        self.phases: dict[str, float] = {}
+        self.metrics: Metrics = {}  # of the last evaluation
+        self.evaluated = 0  # the number of rounds before it
+        self.skipped, self.last_skipped = 0, ""  # rounds without a step, and the last reason
+        self.decode_failed = 0
+        self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
+        self.recovered = [0] * devices
+        self.last_accepted: list[int | None] = [None] * devices  # the round
+        self.reasons = [""] * devices  # of the last rejected or stray reply
+        self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
+        # As `RoundRecord.replies`, of each device's last accepted reply that was measured.
+        self.measured: dict[str, list[float | None]] = {
+            name: [None] * devices for name in ("distance", "seconds")
+        }
+        self.bytes: Bytes = {way: {"payload": 0, "message": 0} for way in _DIRECTIONS}
+        self.device_bytes: DeviceBytes = {
+            way: {"payload": [0] * devices, "message": [0] * devices} for way in _DIRECTIONS
+        }
+        self.streams: dict[str, dict[str, Any]] = {}  # as `RoundRecord.stream_bytes`, by devices
+        self.framing: dict[str, dict[str, int]] = {way: {} for way in _DIRECTIONS}
+
+    def add(self, record: RoundRecord) -> None:
+        """Add the next round."""
+        self.rounds, self.seconds = record.round + 1, self.seconds + record.seconds
+        _add_to(self.phases, record.phases)
+        if record.metrics:
+            self.metrics, self.evaluated = record.metrics, self.rounds
+        if record.skipped is not None:
+            self.skipped, self.last_skipped = self.skipped + 1, record.skipped
+        self.decode_failed += record.decode_failed
+        self._add_replies(record)
+        self._add_claims(record)
+        self._add_bytes(record)
+
+    @property
+    def faults(self) -> dict[str, int]:
+        """The number of missing, rejected and stray replies of all devices."""
+        return {kind: sum(self.replies[kind]) for kind in FAULTS}
+
+    def row(self, record: RoundRecord) -> dict[str, float]:
+        """Plain numbers by name after the round that was added last, for tables and curves.
+
+        `rounds` that are closed; the metrics, if the model was evaluated, and `update_norm`, NaN if
+        not finite; the replies of this round by kind; since the start, bytes as `up_payload_bytes`,
+        `down_message_bytes` and so on, and `seconds`.
+        """
+        measured = {**record.metrics, "update_norm": record.update_norm}
+        return {
+            "rounds": self.rounds,
+            **{name: math.nan if value is None else value for name, value in measured.items()},
+            **{kind: len(ids) for kind, ids in record.replies_by_kind(self.devices).items()},
+            **{
+                f"{way}_{layer}_bytes": count
+                for way, layers in self.bytes.items()
+                for layer, count in layers.items()
+            },
+            "seconds": self.seconds,
+        }
+
+    def to_json(self) -> str:
+        """All attributes as JSON text, for a checkpoint."""
+        return json.dumps(vars(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> "Totals":
+        """The totals that `to_json` wrote."""
+        totals = cls(0)
+        vars(totals).update(json.loads(text))
+        return totals
+
+    def _add_replies(self, record: RoundRecord) -> None:
+        by_kind = record.replies_by_kind(self.devices)
+        for kind, counts in self.replies.items():
+            for device in by_kind[kind]:
+                counts[device] += 1
+        for device in by_kind["accepted"]:
+            self.last_accepted[device] = record.round
+        for name, numbers in record.replies.items():
+            for device in by_kind["accepted"]:
+                self.measured[name][device] = numbers[device]
+        for device, reason in (*record.stray, *record.attendance.rejected.items()):
+            self.reasons[device] = reason
+        for device in record.attendance.recovered:
+            self.recovered[device] += 1
+
+    def _add_claims(self, record: RoundRecord) -> None:
+        for device, count in record.attendance.samples.items():
+            self.claimed[device]["samples"] = count
+        for device, count in record.attendance.held_out.items():
+            self.claimed[device]["held_out"] = count
+        for metrics in record.claimed:
+            claimed = metrics.to_json()
+            self.claimed[claimed.pop("device")].update(claimed)
+
+    def _add_bytes(self, record: RoundRecord) -> None:
+        if not _has_messages(record.bytes):  # no device was connected, so that no counter was read
+            return
+        if _has_messages(self.bytes):
+            self.bytes = _add_layers(self.bytes, record.bytes, add)
+            self.device_bytes = _add_layers(self.device_bytes, record.device_bytes, _add_lists)
+        else:
+            self.bytes, self.device_bytes = record.bytes, record.device_bytes
+        for way, counts in record.framing.items():
+            _add_to(self.framing[way], counts)
+        for stream in record.stream_bytes:
+            sums = self.streams.setdefault(str(stream["devices"]), {"devices": stream["devices"]})
+            for way in _DIRECTIONS:
+                _add_to(sums.setdefault(way, {}), stream[way])
+
+
+def _has_messages(counts: Bytes) -> bool:
+    return bool(counts["up"]["message"] or counts["down"]["message"])
+
+
+def _add_layers(
+    sums: Mapping[str, Mapping[str, T]],
+    counts: Mapping[str, Mapping[str, T]],
+    plus: Callable[[T, T], T],
+) -> dict[str, dict[str, T]]:
+    """Add bytes by direction, of the layers that both have."""
+    return {
+        way: {layer: plus(sums[way][layer], new[layer]) for layer in sums[way] if layer in new}
+        for way, new in counts.items()
+    }
+
+
+def _add_lists(sums: list[int], counts: list[int]) -> list[int]:
+    return list(map(add, sums, counts))
+
+
+def _add_to(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:
+    for name, number in numbers.items():
+        sums[name] = sums.get(name, 0) + number

@@ -1,5 +1,0 @@
-"""`comlad report`: a figure and tables of a finished run."""
-
-from comlad_deploy.report._command import report
-
-__all__ = ["report"]

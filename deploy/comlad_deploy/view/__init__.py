@@ -1,0 +1,1 @@
+"""The commands that look at a run: `comlad watch`, `report`, `track` and `page`."""

@@ -1,0 +1,117 @@
+"""A process beside a run, such as that of the page or of a tracker.
+
+It has a low priority, its failure does not matter to the run, and it outlives the signals that end
+the run, so that it can show the last rounds. Its stdin is a socket, whose end is that of the run.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from tempfile import TemporaryFile
+from threading import Thread
+
+from comlad.errors import describe_exception
+
+__all__ = ["SideProcess", "process_environment", "run_beside"]
+
+
+class SideProcess:
+    """Starts a process whose module calls `run_beside`.
+
+    Args:
+        command: The module and its arguments.
+        warn: Called at most once, with the reason, if the process fails or cannot be started.
+        talk: Uses the socket, in a thread, until there is nothing more to read from it.
+        descriptors: Files that the process inherits.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        warn: Callable[[str], object],
+        talk: Callable[[socket.socket], object] = lambda link: link.recv(1),
+        descriptors: Sequence[int] = (),
+    ) -> None:
+        self._warn, self._is_killed = warn, False
+        self._process: subprocess.Popen[bytes] | None = None
+        self._files = ExitStack()
+        try:
+            self._link, other = map(self._files.enter_context, socket.socketpair())
+            self._output = self._files.enter_context(TemporaryFile("w+"))  # noqa: SIM115  # see `end`
+            self._errors = self._files.enter_context(TemporaryFile("w+"))  # noqa: SIM115  # see `end`
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", *command],
+                stdin=other.fileno(),
+                stdout=self._output,
+                stderr=self._errors,
+                pass_fds=descriptors,
+                env=process_environment(),
+                start_new_session=True,
+            )
+        except OSError as error:
+            self._files.close()
+            warn(str(error))
+            return
+        other.close()
+        self._thread = Thread(target=self._follow, args=(self._process, talk), daemon=True)
+        self._thread.start()
+
+    def wait(self) -> None:
+        """Wait until the process has exited."""
+        if self._process is not None:
+            self._process.wait()
+
+    def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Send a signal to a process that still runs; an end by it is no failure."""
+        if self._process is not None and self._process.poll() is None:
+            self._is_killed = True
+            self._process.send_signal(number)
+
+    def end(self, patience_s: float) -> str:
+        """Tell the process that the run is over, and wait for it; returns its stdout."""
+        if self._process is None:
+            return ""
+        with self._files:
+            with suppress(OSError):
+                self._link.shutdown(socket.SHUT_RD)  # ends `talk`
+            try:
+                self._process.wait(patience_s)
+            except subprocess.TimeoutExpired:
+                self._warn(f"took more than {patience_s:g} s after the run")
+            finally:  # also after Ctrl-C
+                self.kill()
+                self._thread.join()
+            self._output.seek(0)
+            return self._output.read()
+
+    def _follow(
+        self, process: subprocess.Popen[bytes], talk: Callable[[socket.socket], object]
+    ) -> None:
+        with suppress(OSError):  # the process has failed
+            talk(self._link)
+            self._link.shutdown(socket.SHUT_WR)
+        status = process.wait()
+        if status > 0 or (status < 0 and not self._is_killed):  # negative: by a signal
+            self._errors.seek(0)
+            self._warn((self._errors.read().strip() or "no reason given").splitlines()[-1])
+
+
+def run_beside(main: Callable[..., object], niceness: int) -> None:
+    """Call the main function of a side process with its socket and its arguments."""
+    # It ends with the run: systemd, for instance, sends the signal to all processes at once.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    with suppress(OSError):  # not allowed in some sandboxes
+        os.nice(niceness)
+    try:
+        main(socket.socket(fileno=os.dup(0)), *sys.argv[1:])
+    except Exception as error:
+        sys.exit(describe_exception(error))
+
+
+def process_environment() -> dict[str, str]:
+    """The environment of a process that shares the machine: BLAS reserves memory per thread."""
+    return {**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}

@@ -1,0 +1,66 @@
+import fcntl
+import json
+from pathlib import Path
+
+import pytest
+from run_files import RunFiles
+
+from comlad.errors import ConfigError
+from comlad.runs import RunReader, RunStatus
+
+
+def status_of(reader: RunReader) -> RunStatus:
+    list(reader.read())
+    return reader.status()
+
+
+def test_reads_new_lines_once_they_are_complete(tmp_path: Path) -> None:
+    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+    run.add({})
+    line = json.dumps(run.lines[0] | {"round": 1}) + "\n"
+
+    for part, rounds in ((line[:50], [0]), (line[50:], [1]), ("", [])):
+        run.append(part)
+        assert [record.round for record in reader.read()] == rounds
+
+
+def test_counts_the_same_with_and_without_a_summary(tmp_path: Path) -> None:
+    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+    run.add({"rejected": {"1": 'quotes ", "devices": {}}'}, "replies": {"distance": [1, 2, 3]}}, {})
+    devices = status_of(RunReader(tmp_path)).devices
+
+    run.finish()
+    assert status_of(reader).devices == devices
+    (tmp_path / "summary.json").unlink()  # the run is resumed
+    run.add({})
+    assert status_of(reader).devices[0].bytes["up"]["message"] == 3 * 120
+
+
+def test_knows_how_a_run_ended(tmp_path: Path) -> None:
+    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+
+    def state() -> tuple[str, str]:
+        return (status := status_of(reader)).state, status.reason
+
+    assert state() == ("stopped", "the run was killed")
+    with (tmp_path / "rounds.jsonl").open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert state() == ("training", "")
+    run.finish(stopped="diverged")
+    assert state() == ("stopped", "diverged")
+    run.finish()
+    assert state() == ("finished", "")
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        *((line, "not written by a run") for line in ("{}", "[]", "x", '{"round": "a"}')),
+        ('{"round": 0, "missing": [], "refused": {}}', "written by an earlier version"),
+    ],
+)
+def test_refuses_other_files(tmp_path: Path, line: str, reason: str) -> None:
+    RunFiles(tmp_path).append(line + "\n")
+
+    with pytest.raises(ConfigError, match=f"rounds.jsonl: {reason}"):
+        status_of(RunReader(tmp_path))

@@ -1,0 +1,109 @@
+"""Accepted, missing, rejected and stray replies have the same counts wherever a run is shown."""
+
+import json
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+from urllib.request import urlopen
+
+import pytest
+from cluster import SMALL, Server, read_rounds, serving, summary_in, wait_until
+from reply_samples import reply_to
+from run_events import scraped
+from samples import payloads_for
+from stranger import Stranger
+
+from comlad.experiment import prepare, read_experiment
+from comlad.results import load
+from comlad.runs import FAULTS
+from comlad.session import Session
+from comlad.v1.training_pb2 import TrainRequest
+from comlad_deploy.cli import main as comlad
+from comlad_deploy.view.track import track_run
+
+pytestmark = pytest.mark.integration
+
+TABLES = SMALL | {"devices": {"count": 4, "quorum": 2, "deadline_s": 0.2, "repeats": 300}}
+# Three rounds of an honest device, one that sends twice, a late one, and one without a vector.
+EXPECTED = {
+    "accepted": [3, 3, 0, 0],
+    "missing": [0, 0, 3, 0],
+    "rejected": [0, 0, 0, 3],
+    "stray": [0, 3, 6, 0],
+}
+
+
+def test_a_resumed_run_has_the_same_counts_everywhere(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def printed(*words: object) -> Any:
+        comlad([*map(str, words), "--json"])
+        return json.loads(capsys.readouterr().out)
+
+    options = "--resume", "--metrics", "127.0.0.1:0", "--page", "127.0.0.1:0", "--table", 3600
+    for rounds in (2, 1):
+        with serving(TABLES, tmp_path, *options) as server:
+            play(server, rounds)
+            status_now = partial(printed, "watch", server.address, "--once")
+            wait_until(lambda: status_now()["state"] == "waiting", "no device")  # noqa: B023
+            watched = status_now()
+            metrics = scraped(server.events()[1]["address"])
+            with urlopen(f"{server.events()[2]['url']}runs/out") as response:
+                live_page = json.load(response)["status"]
+            server.process.terminate()
+            _, log = server.end()
+
+    summary, lines = summary_in(server.out), read_rounds(server.out)
+    report = printed("report", server.out)
+    views = (server.out / "page.html").read_text().partition('id="views">')[2].partition("<")[0]
+    statuses = watched, live_page, json.loads(views)[0]["status"]
+    with patch("comlad_deploy.view.track.open_tracker") as tracker:
+        track_run(server.out, "mlflow", lambda _: True)
+    logged = [call.args[1] for call in tracker().log.call_args_list]
+    for kind, counts in EXPECTED.items():
+        for devices in (report["by_device"], *(status["devices"] for status in statuses)):
+            assert [device[kind] for device in devices] == counts
+        assert load(server.out)[kind].sum() == sum(counts)
+        assert sum(values[f"replies/{kind}"] for values in logged) == sum(counts)
+    for kind in FAULTS:
+        found = {each["faults"][kind] for each in (summary, report, *statuses)}
+        found |= {metrics["comlad_faults_total", kind], sum(len(line[kind]) for line in lines)}
+        assert found == {sum(EXPECTED[kind])}
+        assert [summary["faults"]["by_device"][i][kind] for i in "123"] == EXPECTED[kind][1:]
+    assert [metrics["comlad_attendance_total", i] for i in "0123"] == EXPECTED["accepted"]
+    assert (summary["accepted"], summary["rounds"], metrics["comlad_rounds_total",]) == (6, 3, 3)
+    for text in (log, (server.out / "report.txt").read_text()):
+        assert " all 6 3 3 9 " in " ".join(text.split())
+    assert (log.count("rejected reply of"), log.count("stray reply of")) == (1, 2)
+    assert all(status["bytes"] == summary["bytes"] for status in statuses)
+    assert metrics["comlad_bytes_total", "up", "message"] == summary["bytes"]["up"]["message"]
+    assert watched["loss"] == metrics["comlad_loss",] == summary["loss"]["final"]
+
+
+def play(server: Server, rounds: int) -> None:
+    """Reply as the four devices. The honest one is the last, and no round closes without it."""
+    prepared = prepare(read_experiment(TABLES))
+    plan = Session(prepared).open_round().plan
+    valid = TrainRequest.FromString(reply_to(plan, [payloads_for(prepared, plan)[0]]))
+    valid.reply.round = 99  # for the late device: there is no round before the first
+    with ExitStack() as stack:
+        devices = [stack.enter_context(Stranger(server.address, [i])) for i in range(4)]
+        for _ in range(rounds):
+            earlier = valid.SerializeToString()
+            asked, *_others = (read(device, "round") for device in devices)
+            valid.reply.round, valid.reply.plan_id = asked.round, asked.plan_id
+            empty = TrainRequest()
+            empty.reply.round, empty.reply.plan_id = asked.round, asked.plan_id
+            empty.reply.parts.add()
+            devices[1].send(valid)
+            for device, message in ((1, valid), (2, earlier), (2, earlier), (3, empty)):
+                devices[device].send(message)
+                read(devices[device], "rejection")
+            devices[0].send(valid)
+        read(devices[0], "round")
+
+
+def read(device: Stranger, event: str) -> Any:
+    return next(getattr(each, event) for each in iter(device.read, None) if each.HasField(event))
