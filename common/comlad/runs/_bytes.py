@@ -8,7 +8,7 @@ the device, and the part that they share for the stream.
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from enum import IntEnum
-from operator import add, itemgetter
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -71,7 +71,7 @@ _GRPC_PREFIX, _FRAME_HEADER, _MAX_FRAME = 5, 9, 2**22
 
 
 class ByteCount:
-    """The bytes of one or several rounds.
+    """The bytes of one round, or of the setup before the rounds.
 
     Args:
         devices: N, the number of devices.
@@ -162,23 +162,6 @@ class ByteCount:
         self._framing[Direction.UP][_PACKETS] += traffic.up_packets
         self._framing[Direction.DOWN][_PACKETS] += traffic.down_packets
 
-    def include(self, other: "ByteCount") -> None:
-        """Add the bytes of another count to this one."""
-        # A layer that only one of them measured is incomplete in the sum: for example, if a run in
-        # one process was continued over the network.
-        for layer in _MEASURED:
-            only_one = bool(self._measured[layer]) != bool(other._measured[layer])
-            if only_one and self._has_messages and other._has_messages:
-                self._incomplete.add(layer)
-            self._measured[layer] |= other._measured[layer]
-        self._incomplete |= other._incomplete
-        self._by_device += other._by_device
-        for stream, counts in other._by_stream.items():
-            shared = self._shared(stream)
-            shared += counts
-        for own, added in zip(self._framing, other._framing, strict=True):
-            own[:] = map(add, own, added)
-
     def to_table(self) -> dict[str, Any]:
         """A JSON object with all counts, for `restore`."""
         return {
@@ -188,7 +171,7 @@ class ByteCount:
             ],
             "measured": [sorted(map(list, self._measured[layer])) for layer in _MEASURED],
             "incomplete": sorted(self._incomplete),
-            "framing": [dict(zip(_FRAMING, row, strict=True)) for row in self._framing],
+            "framing": list(self.framing().values()),
         }
 
     def restore(self, table: Mapping[str, Any]) -> None:
@@ -231,30 +214,10 @@ class ByteCount:
             for stream, counts in sorted(self._by_stream.items(), key=itemgetter(0))
         ]
 
-    def overhead(self) -> dict[str, dict[str, Any]]:
-        """The bytes that transport adds to messages, by direction and cause.
-
-        `rest` contains the headers of calls, HTTP/2 acknowledgements, settings and pings,
-        retransmissions, and TLS if it is used. Empty without tcp counts.
-        """
-        result: dict[str, dict[str, Any]] = {}
-        for direction in Direction if self._is_complete(Layer.TCP) else ():
-            message, tcp = self.total(direction, Layer.MESSAGE), self.total(direction, Layer.TCP)
-            if tcp < message:  # not all messages were sent
-                continue
-            messages, frames, packets = self._framing[direction]
-            prefix, headers = _GRPC_PREFIX * messages, _FRAME_HEADER * frames
-            result[direction.name.lower()] = parts = {
-                "messages": messages,
-                "grpc_prefix": prefix,
-                "http2_frames": headers,
-                "rest": tcp - message - prefix - headers,
-                "estimated": ["http2_frames", "rest"],
-            }
-            if self._is_complete(Layer.LINK):
-                parts["packets"] = packets
-                parts["packet_headers"] = self.total(direction, Layer.LINK) - tcp
-        return result
+    def framing(self) -> dict[str, dict[str, int]]:
+        """The number of gRPC messages, HTTP/2 frames and IP packets by direction."""
+        up, down = (dict(zip(_FRAMING, row, strict=True)) for row in self._framing)
+        return {"up": up, "down": down}
 
     def _totals(self) -> NDArray[np.int64]:
         """By direction and layer."""
@@ -262,10 +225,6 @@ class ByteCount:
         for counts in self._by_stream.values():
             totals += counts
         return totals
-
-    @property
-    def _has_messages(self) -> bool:
-        return bool(self._totals()[:, Layer.MESSAGE].any())
 
     def _complete_layers(self) -> list[Layer]:
         measured, incomplete = self._measured, self._incomplete
@@ -275,13 +234,10 @@ class ByteCount:
             if layer not in measured or (measured[layer] and layer not in incomplete)
         ]
 
-    def _is_complete(self, layer: Layer) -> bool:
-        return layer in self._complete_layers()
-
     def _applies_to(self, stream: _Stream, layer: Layer) -> bool:
         """Whether the devices of a stream or network interface can share bytes of this layer."""
         if layer in self._measured:
-            return self._is_complete(layer) and stream in self._measured[layer]
+            return layer in self._complete_layers() and stream in self._measured[layer]
         # Devices that share an interface but no stream share no messages.
         measured = self._measured
         return stream not in measured[Layer.LINK] or stream in measured[Layer.TCP]
@@ -290,6 +246,31 @@ class ByteCount:
         if stream not in self._by_stream:
             self._by_stream[stream] = np.zeros((len(Direction), len(Layer)), np.int64)
         return self._by_stream[stream]
+
+
+def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:
+    """The bytes that transport adds to messages, by direction and cause.
+
+    `rest` contains the headers of calls, HTTP/2 acknowledgements, settings and pings,
+    retransmissions, and TLS if it is used. Empty without tcp counts.
+    """
+    result: dict[str, dict[str, Any]] = {}
+    for direction, layers in counts.items():
+        if layers.get("tcp", -1) < layers["message"]:  # not counted, or not all messages were sent
+            continue
+        messages, frames, packets = (framing[direction][name] for name in _FRAMING)
+        prefix, headers = _GRPC_PREFIX * messages, _FRAME_HEADER * frames
+        result[direction] = parts = {
+            "messages": messages,
+            "grpc_prefix": prefix,
+            "http2_frames": headers,
+            "rest": layers["tcp"] - layers["message"] - prefix - headers,
+            "estimated": ["http2_frames", "rest"],
+        }
+        if "link" in layers:
+            parts["packets"] = packets
+            parts["packet_headers"] = layers["link"] - layers["tcp"]
+    return result
 
 
 def alike_streams(

@@ -10,7 +10,7 @@ from comlad.coding import DecodableCoding
 from comlad.estimators import can_recover_fully, is_stateful
 from comlad.experiment import Prepared, byzantine_devices, write_experiment
 from comlad.rounds import ServerState
-from comlad.runs._bytes import _FRAME_HEADER, _FRAMING, _GRPC_PREFIX
+from comlad.runs._bytes import overhead
 from comlad.runs._metrics import Metrics, metrics_to_json
 from comlad.runs._totals import FAULTS, Totals
 
@@ -58,7 +58,7 @@ def summarise(
         "devices": totals.device_bytes,
         "streams": _streams(totals),
     }
-    if added := _overhead(totals):
+    if added := overhead(totals.bytes, totals.framing):
         result["overhead"] = added
     faults = [{kind: totals.replies[kind][i] for kind in FAULTS} for i in range(totals.devices)]
     by_device = {str(i): counts for i, counts in enumerate(faults) if any(counts.values())}
@@ -86,28 +86,3 @@ def _state_size(prepared: Prepared) -> dict[str, Any]:
         "server": {"vectors": size.server, "bytes": devices * size.server * vector},
         "device": {"vectors": size.device, "bytes": size.device * vector},
     }
-
-
-def _overhead(totals: Totals) -> dict[str, dict[str, Any]]:
-    """The bytes that transport adds to messages, by direction and cause.
-
-    `rest` contains the headers of calls, HTTP/2 acknowledgements, settings and pings,
-    retransmissions, and TLS if it is used. Empty without tcp counts.
-    """
-    result: dict[str, dict[str, Any]] = {}
-    for direction, layers in totals.bytes.items():
-        if layers.get("tcp", -1) < layers["message"]:  # not counted, or not all messages were sent
-            continue
-        messages, frames, packets = (totals.framing[direction][name] for name in _FRAMING)
-        prefix, headers = _GRPC_PREFIX * messages, _FRAME_HEADER * frames
-        result[direction] = parts = {
-            "messages": messages,
-            "grpc_prefix": prefix,
-            "http2_frames": headers,
-            "rest": layers["tcp"] - layers["message"] - prefix - headers,
-            "estimated": ["http2_frames", "rest"],
-        }
-        if "link" in layers:
-            parts["packets"] = packets
-            parts["packet_headers"] = layers["link"] - layers["tcp"]
-    return result

@@ -214,7 +214,6 @@ class Session:
             accepted = attendance.accepted(count)
             replies = measure_replies(count, accepted, outcome.distances, opened.reply_seconds)
         sent = opened.byte_count.totals()
-        framing = opened.byte_count.to_table()["framing"] if "tcp" in sent["up"] else ()
         return RoundRecord(
             round=state.round - 1,
             update_norm=finite(update_norm(opened.model, state.model)),
@@ -222,7 +221,7 @@ class Session:
             bytes=sent,
             device_bytes=opened.byte_count.by_device(),
             stream_bytes=opened.byte_count.by_stream(),
-            framing=dict(zip(sent, framing, strict=False)),
+            framing=opened.byte_count.framing() if "tcp" in sent["up"] else {},
             replies=replies,
             skipped=outcome.skipped,
             decode_failed=outcome.decode_failed,

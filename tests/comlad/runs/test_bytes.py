@@ -1,7 +1,5 @@
 import json
 
-import pytest
-
 from comlad.runs import ByteCount, Direction, Layer
 
 UP, DOWN = Direction.UP, Direction.DOWN
@@ -53,21 +51,6 @@ def test_counts_shared_bytes_once_for_the_stream() -> None:
     assert byte_count.total(DOWN, MESSAGE) == 102
 
 
-def test_includes_another_count() -> None:
-    total, part = ByteCount(3), ByteCount(3)
-    for byte_count in (total, part):
-        byte_count.add(UP, PAYLOAD, (0,), 7)
-        byte_count.add(UP, MESSAGE, (1, 2), 20)
-        byte_count.add(UP, MESSAGE, (1, 2), 3, slot=1)
-
-    total.include(part)
-
-    assert total.totals()["up"] == {"payload": 14, "message": 46}
-    assert total.by_device()["up"]["message"] == [0, 0, 6]
-    assert total.by_stream()[0]["up"]["message"] == 40
-    assert part.totals()["up"] == {"payload": 7, "message": 23}
-
-
 def test_counts_more_bytes_than_32_bits_hold() -> None:
     byte_count = ByteCount(1)
 
@@ -101,36 +84,6 @@ class TestTcp:
         assert "tcp" not in byte_count.by_device()["up"]
         assert byte_count.by_stream()[0]["down"] == {"payload": 0, "message": 0, "tcp": 90}
 
-    def test_is_included_in_a_total(self) -> None:
-        total, part = ByteCount(2), ByteCount(2)
-        part.add_tcp((1,), (5, 6))
-
-        total.include(part)
-
-        assert total.by_device()["up"]["tcp"] == [0, 5]
-
-    @pytest.mark.parametrize("first_measured", [True, False])
-    def test_is_absent_if_only_a_part_of_a_run_was_measured(self, first_measured: bool) -> None:
-        first, second = ByteCount(1), ByteCount(1)
-        for part, measured in ((first, first_measured), (second, not first_measured)):
-            part.add(UP, MESSAGE, (0,), 10)
-            if measured:
-                part.add_tcp((0,), (20, 30))
-
-        first.include(second)
-
-        assert first.totals()["up"] == {"payload": 0, "message": 20}
-
-    def test_is_present_if_the_other_parts_have_no_messages(self) -> None:
-        total, part = ByteCount(1), ByteCount(1)
-        part.add(UP, MESSAGE, (0,), 10)
-        part.add_tcp((0,), (20, 30))
-
-        for count in (ByteCount(1), part, ByteCount(1)):
-            total.include(count)
-
-        assert total.totals()["up"]["tcp"] == 20
-
 
 def test_does_not_change_an_earlier_table() -> None:
     byte_count = ByteCount(3)
@@ -138,7 +91,7 @@ def test_does_not_change_an_earlier_table() -> None:
     table = byte_count.to_table()
     before = json.dumps(table)
 
-    byte_count.include(byte_count)
+    byte_count.add_message(UP, [(0, 2)], 9)
 
     assert json.dumps(table) == before
 
@@ -155,10 +108,7 @@ def test_is_restored_from_its_table() -> None:
 
     restored.restore(json.loads(json.dumps(byte_count.to_table())))
 
-    part = ByteCount(3)
-    part.add(UP, MESSAGE, (0, 2), 1)
-    part.add_tcp((0, 2), (2, 3))
     for count in (byte_count, restored):
-        count.include(part)
-    for method in ("totals", "by_device", "by_stream", "overhead", "to_table"):
+        count.add_tcp((0, 2), (2, 3))
+    for method in ("totals", "by_device", "by_stream", "framing", "to_table"):
         assert getattr(restored, method)() == getattr(byte_count, method)()

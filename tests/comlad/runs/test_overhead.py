@@ -1,6 +1,7 @@
 import pytest
 
 from comlad.runs import ByteCount, Direction, Layer, Traffic
+from comlad.runs._bytes import overhead
 
 UP, DOWN = Direction.UP, Direction.DOWN
 
@@ -23,11 +24,9 @@ class TestLink:
         assert byte_count.by_device()["up"]["link"] == [100, 0]
 
     def test_is_absent_if_one_device_was_not_measured(self) -> None:
-        total, part = ByteCount(2), ByteCount(2)
-        part.add_link((0,), Traffic(100, 900, 2, 3))
-        part.add_link((1,), None)
-
-        total.include(part)
+        total = ByteCount(2)
+        total.add_link((0,), Traffic(100, 900, 2, 3))
+        total.add_link((1,), None)
 
         assert "link" not in total.totals()["up"]
 
@@ -61,7 +60,7 @@ class TestOverhead:
         byte_count = ByteCount(1)
         byte_count.add_message(UP, [(0,)], 10)
 
-        assert byte_count.overhead() == {}
+        assert overhead(byte_count.totals(), byte_count.framing()) == {}
 
     def test_leaves_out_a_direction_with_unsent_messages(self) -> None:
         byte_count = ByteCount(1)
@@ -69,7 +68,7 @@ class TestOverhead:
             byte_count.add(direction, Layer.MESSAGE, (0,), 500)
         byte_count.add_tcp((0,), (520, 499))
 
-        assert list(byte_count.overhead()) == ["up"]
+        assert list(overhead(byte_count.totals(), byte_count.framing())) == ["up"]
 
     @pytest.mark.parametrize(
         ("size", "frames"), [(0, 1), (2**22 - 5, 1), (2**22 - 4, 2), (2**23 - 5, 2), (2**23 - 4, 3)]
@@ -82,23 +81,21 @@ class TestOverhead:
 
         byte_count.add_message(UP, [(0,)], size)
 
-        up = byte_count.overhead()["up"]
+        up = overhead(byte_count.totals(), byte_count.framing())["up"]
         assert up["messages"] == 1
         assert up["grpc_prefix"] == 5
         assert up["http2_frames"] == 9 * frames
         assert up["grpc_prefix"] + up["http2_frames"] + up["rest"] == 100
         assert "packets" not in up
 
-    def test_adds_up_over_rounds(self) -> None:
+    def test_adds_up_over_messages(self) -> None:
         total = ByteCount(1)
         for _ in range(3):
-            part = ByteCount(1)
-            part.add_message(DOWN, [(0,)], 5_000_000)
-            part.add_tcp((0,), (0, 5_000_100))
-            part.add_link((0,), Traffic(0, 5_230_000, 0, 3454))
-            total.include(part)
+            total.add_message(DOWN, [(0,)], 5_000_000)
+            total.add_tcp((0,), (0, 5_000_100))
+            total.add_link((0,), Traffic(0, 5_230_000, 0, 3454))
 
-        assert total.overhead()["down"] == {
+        assert overhead(total.totals(), total.framing())["down"] == {
             "messages": 3,
             "grpc_prefix": 15,
             "http2_frames": 54,

@@ -154,7 +154,7 @@ class TestCountedBytes:
             assert (
                 0 < byte_count.total(DOWN, Layer.PAYLOAD) <= byte_count.total(DOWN, Layer.MESSAGE)
             )
-            both.include(byte_count)
+        list(broadcast.messages(devices, None, lambda: both))
         assert both.totals() == all_bytes.totals()
         assert both.by_device() == all_bytes.by_device()
         assert both.by_stream() == all_bytes.by_stream()
