@@ -32,7 +32,7 @@ from comlad.wire import (
     reply_messages,
 )
 from comlad_device._own_data import read_own_data
-from comlad_device._reports import Reporter
+from comlad_device._reporter import Reporter
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_dataset, fetch_estimator_state
 from comlad_device.connection import FIRST_PAUSE_S, LONGEST_PAUSE_S, ServerRefusedError, connected
 

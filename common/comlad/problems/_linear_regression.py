@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 from comlad.config import require
 from comlad.datasets import Data
 from comlad.errors import ConfigError
+from comlad.problems._finite_sums import row_products
 from comlad.problems._protocol import Objective
-from comlad.problems._samples import row_products
 
 
 @dataclass(frozen=True, slots=True)

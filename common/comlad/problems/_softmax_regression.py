@@ -10,14 +10,14 @@ from numpy.typing import NDArray
 from comlad.datasets import Arrays, Data, SampleData
 from comlad.errors import ConfigError
 from comlad.problems._features import float_features
-from comlad.problems._protocol import Objective
-from comlad.problems._samples import (
+from comlad.problems._finite_sums import (
     check_samples,
     class_count,
     common_scale,
     flattened,
     subset_scales,
 )
+from comlad.problems._protocol import Objective
 
 
 @dataclass(frozen=True, slots=True)

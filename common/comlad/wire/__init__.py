@@ -14,7 +14,7 @@ from comlad.wire._arrays import (
     estimator_state_bound,
 )
 from comlad.wire._broadcast import Broadcast
-from comlad.wire._events import (
+from comlad.wire._control import (
     MAX_JOIN_BYTES,
     ReadyCounts,
     encode_checkpoints,

@@ -16,7 +16,7 @@ from comlad.rounds import Replies
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import StrayError, Uploads
-from comlad.wire._events import encode_rejection, parse_request
+from comlad.wire._control import encode_rejection, parse_request
 from comlad.wire._pieces import split_message, total_size
 from comlad.wire._uplink import encode_reply, part_size, plan_bound
 

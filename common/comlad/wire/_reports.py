@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from comlad.errors import MessageError
 from comlad.runs import ClaimedMetrics
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._events import parse_request
+from comlad.wire._control import parse_request
 
 # The first byte of a serialised TrainRequest with a Report.
 _TAG = bytes([pb.TrainRequest.DESCRIPTOR.fields_by_name["report"].number << 3 | 2])

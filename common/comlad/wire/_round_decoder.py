@@ -15,7 +15,7 @@ from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Download
-from comlad.wire._events import parse_response
+from comlad.wire._control import parse_response
 from comlad.wire._pieces import field_head
 from comlad.wire._welcome import Welcome
 

@@ -13,15 +13,9 @@ from samples import first_plan, small
 from comlad.rounds import Assignment
 from comlad.runs import ClaimedMetrics
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    decode_welcome,
-    encode_dataset,
-    encode_report,
-    encode_welcome,
-    parse_report,
-)
+from comlad.wire import decode_welcome, encode_dataset, encode_report, encode_welcome, parse_report
 from comlad_device import _reports
-from comlad_device._reports import Reporter
+from comlad_device._reporter import Reporter
 
 STREAM = (3, 1)
 OWN = {"kind": "softmax-regression", "data": "devices", "shape": [2], "classes": 2}
