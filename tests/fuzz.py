@@ -22,7 +22,7 @@ from typing import Any, Protocol, get_args
 
 import numpy as np
 from reply_samples import reply_to, round_to, welcome_to
-from samples import first_plan, payloads_for, permutation_of, small
+from samples import first_plan, payloads_for, permutation_of, rejections_of, small
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression import ValueType
@@ -127,16 +127,15 @@ class Server:
         inbox, stream = self._inbox, rng.choice(STREAMS)
         before = set(inbox.replies.accepted)
         self._received += sum(map(len, messages))
-        rejections = [rejected for data in messages for rejected in inbox.receive(stream, data)]
+        rejections = [
+            rejected for data in messages for rejected in rejections_of(inbox, stream, data)
+        ]
         assert self._counted.total(Direction.UP, Layer.MESSAGE) == self._received
         if not self._received % 8:  # slow
             assert min(self._counted.by_device()["up"]["message"]) >= 0
         assert set(inbox.replies.accepted) - before <= set(stream)
         assert not set(inbox.replies.accepted) & set(inbox.replies.rejected)
-        for rejected in rejections:
-            rejection = pb.TrainResponse.FromString(rejected.answer).rejection
-            assert Status(rejection.status) != Status.INTERNAL
-            assert rejection.reason == rejected.reason
+        assert all(Status(each.status) != Status.INTERNAL for each in rejections)
         return rejections[0].reason if rejections else "accepted"
 
     def _renew(self) -> None:

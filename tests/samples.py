@@ -27,7 +27,7 @@ from comlad.rounds import (
 )
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Inbox, RejectedMessage
+from comlad.wire import Inbox
 
 # The same examples in every run, without time limits.
 repeatable = settings(
@@ -137,15 +137,15 @@ def open_inbox(prepared: Prepared) -> tuple[Inbox, RoundPlan, ByteCount]:
     return Inbox(Replies(prepared, plan), counted), plan, counted
 
 
-def reject(
-    inbox: Inbox, stream: tuple[int, ...], data: bytes
-) -> tuple[RejectedMessage, pb.Rejection]:
-    """Receive a message that is rejected; returns the rejection, also as the device receives it."""
-    (rejected,) = inbox.receive(stream, data)
-    response = pb.TrainResponse.FromString(rejected.answer)
-    assert response.WhichOneof("event") == "rejection"
-    assert response.rejection.reason == rejected.reason
-    return rejected, response.rejection
+def rejections_of(inbox: Inbox, stream: tuple[int, ...], data: bytes) -> list[pb.Rejection]:
+    """Receive a message; returns the Rejections that the device gets."""
+    return [pb.TrainResponse.FromString(each).rejection for each in inbox.receive(stream, data)]
+
+
+def reject(inbox: Inbox, stream: tuple[int, ...], data: bytes) -> pb.Rejection:
+    """Receive a message that gets one Rejection."""
+    (rejection,) = rejections_of(inbox, stream, data)
+    return rejection
 
 
 def dense(payload: Payload, dimension: int = 6) -> NDArray[np.float64]:

@@ -9,7 +9,7 @@ from comlad.estimators import StateVectors
 from comlad.experiment import Devices
 from comlad.runs import ByteCount, ClaimedMetrics, Direction, MessagePart
 from comlad.session import OpenRound
-from comlad.wire import RejectedMessage, encode_checkpoints, encode_finished
+from comlad.wire import encode_checkpoints, encode_finished
 from comlad_server._device_claims import Claims
 from comlad_server._events import FaultEvents, Observer
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
@@ -63,6 +63,59 @@ class Connections:
         self._changed = asyncio.Event()
         self._stop_reason: str | None = None
 
+    # A round goes out, and its replies come in.
+
+    def open(self, opened: OpenRound) -> None:
+        """Send a round to the ready streams that take part, and decide which it waits for."""
+        self._open, self._broadcast_at = opened, time.perf_counter()
+        for stream in self._asked(opened):
+            self._send_round(stream, opened)
+        connected = self.ready_devices.intersection(opened.replies.missing())
+        self.awaited = self._stragglers.awaited(connected, time.monotonic())
+
+    def _send_round(self, stream: Stream, opened: OpenRound) -> None:
+        """The stream writes `Broadcast.messages` to gRPC in the background."""
+        stream.rejections.round_sent()
+        stream.send_round(opened.broadcast, self._byte_count)
+
+    def receive(self, stream: Stream, data: bytes) -> None:
+        """Pass a message that `TrainingService` read from gRPC to the open round's `Inbox`.
+
+        Raises:
+            MessageError: The stream must be cut off.
+        """
+        if self.run_is_over:
+            return
+        opened, devices = self._open, stream.devices
+        if opened is None:
+            self._byte_count().add_message(Direction.UP, [devices], len(data))
+            if stream.rejections.due_replies:  # it may be a reply to a closed round
+                return
+            raise MessageError("no round is open", Status.FAILED_PRECONDITION)
+        # Each chunk of a reply counts, but nothing after it.
+        if opened.measures_replies and not opened.replies.all_replied(devices):
+            opened.reply_seconds[devices] = round(time.perf_counter() - self._broadcast_at, 6)
+        self._send_rejections(stream, opened, opened.inbox.receive(devices, data))
+        if opened.replies.all_replied(self.awaited):
+            self._changed.set()
+
+    def _send_rejections(self, stream: Stream, opened: OpenRound, rejected: list[bytes]) -> None:
+        """Send the rejections of a message.
+
+        Raises:
+            MessageError: The stream must be cut off.
+        """
+        self._fault_events.observe_new(opened.replies)
+        for message in rejected:
+            try:
+                stream.send(message)
+            except ConnectionError as error:
+                raise MessageError(str(error), Status.RESOURCE_EXHAUSTED) from error
+        may_answer_older_rounds = stream.rejections.due_replies > 0
+        stream.rejections.message_received(len(rejected))
+        if not may_answer_older_rounds and opened.inbox.is_flooding(stream.devices):
+            raise MessageError("too many messages rejected in one round", Status.RESOURCE_EXHAUSTED)
+
     # For TrainingService.
 
     def join(self, stream: Stream, *, replace: bool = False) -> None:
@@ -115,27 +168,6 @@ class Connections:
             self._send_round(stream, opened)
         self._changed.set()
 
-    def receive(self, stream: Stream, data: bytes) -> None:
-        """Pass a message of a ready stream to the `Inbox` of the open round.
-
-        Raises:
-            MessageError: The stream must be cut off.
-        """
-        if self.run_is_over:
-            return
-        opened, devices = self._open, stream.devices
-        if opened is None:
-            self._byte_count().add_message(Direction.UP, [devices], len(data))
-            if stream.rejections.due_replies:  # it may be a reply to a closed round
-                return
-            raise MessageError("no round is open", Status.FAILED_PRECONDITION)
-        # Each chunk of a reply counts, but nothing after it.
-        if opened.measures_replies and not opened.replies.all_replied(devices):
-            opened.reply_seconds[devices] = round(time.perf_counter() - self._broadcast_at, 6)
-        self._answer(stream, opened, opened.inbox.receive(devices, data))
-        if opened.replies.all_replied(self.awaited):
-            self._changed.set()
-
     def receive_report(self, stream: Stream, size: int, metrics: list[ClaimedMetrics]) -> None:
         """Receive a Report of so many bytes.
 
@@ -149,23 +181,6 @@ class Connections:
         stream.last_reported = metrics[0].round
         if self._open is not None and not self.run_is_over:
             self.claims.add_metrics(metrics, self._open.plan.round)
-
-    def _answer(self, stream: Stream, opened: OpenRound, rejected: list[RejectedMessage]) -> None:
-        """Send the rejections of a message.
-
-        Raises:
-            MessageError: The stream must be cut off.
-        """
-        self._fault_events.observe_new(opened.replies)
-        for message in rejected:
-            try:
-                stream.send(message.answer)
-            except ConnectionError as error:
-                raise MessageError(str(error), Status.RESOURCE_EXHAUSTED) from error
-        may_answer_older_rounds = stream.rejections.due_replies > 0
-        stream.rejections.message_received(len(rejected))
-        if not may_answer_older_rounds and opened.inbox.is_flooding(stream.devices):
-            raise MessageError("too many messages rejected in one round", Status.RESOURCE_EXHAUSTED)
 
     def of_peer(self, peer: str) -> set[Stream]:
         """The streams that have joined on a connection."""
@@ -253,14 +268,6 @@ class Connections:
         """The ids of all devices that are not ready."""
         return sorted(set(range(self._device_count)) - self.ready_devices)
 
-    def open(self, opened: OpenRound) -> None:
-        """Send a round to the ready streams that take part, and decide which it waits for."""
-        self._open, self._broadcast_at = opened, time.perf_counter()
-        for stream in self._asked(opened):
-            self._send_round(stream, opened)
-        connected = self.ready_devices.intersection(opened.replies.missing())
-        self.awaited = self._stragglers.awaited(connected, time.monotonic())
-
     def send_checkpoints(self, rounds: Collection[int]) -> None:
         """Tell all devices with which rounds the run can be resumed.
 
@@ -322,10 +329,6 @@ class Connections:
             return self.ready
         streams = {self._streams[device] for device in participants if device in self._streams}
         return streams & self.ready
-
-    def _send_round(self, stream: Stream, opened: OpenRound) -> None:
-        stream.rejections.round_sent()
-        stream.send_round(opened.broadcast, self._byte_count)
 
     def _byte_count(self) -> ByteCount:
         """The byte count of the open round, or of the setup."""

@@ -27,7 +27,7 @@ from comlad.wire._control import (
     parse_request,
     parse_response,
 )
-from comlad.wire._inbox import Inbox, RejectedMessage
+from comlad.wire._inbox import Inbox
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad.wire._reports import encode_report, is_report, parse_report
 from comlad.wire._round_decoder import RoundDecoder
@@ -43,7 +43,6 @@ __all__ = [
     "EncodedDataset",
     "Inbox",
     "ReadyCounts",
-    "RejectedMessage",
     "RoundDecoder",
     "Welcome",
     "decode_dataset",

@@ -1,13 +1,12 @@
 """Receive the replies of device processes: parse their messages, and count the bytes.
 
 The bytes of each device's vector go on to `Replies.accept` in `rounds/_replies.py`. A message that
-is not accepted is answered with the reason; no message can raise an exception here.
+is not accepted gets a Rejection with the reason; none can raise an exception here.
 """
 
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import product
 
 from comlad.compression import Buffer, Payload
@@ -27,21 +26,6 @@ logger = logging.getLogger(__name__)
 _Stream = tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class RejectedMessage:
-    """The rejection of a message, or of one device's part of it.
-
-    Args:
-        device: The id of the device; for a whole message, of the first device of the stream.
-        reason: The error, and what would be valid.
-        answer: The serialised Rejection to send back.
-    """
-
-    device: int
-    reason: str
-    answer: bytes
-
-
 class Inbox:
     """Receives the messages of one round.
 
@@ -57,8 +41,8 @@ class Inbox:
         self._rejections: Counter[_Stream] = Counter()
         self._uploads = Uploads(self._plan.plan_id)
 
-    def receive(self, stream: _Stream, data: bytes) -> list[RejectedMessage]:
-        """Receive a message of a stream; returns the rejections of the message or of its parts."""
+    def receive(self, stream: _Stream, data: bytes) -> list[bytes]:
+        """Receive a message of a stream; returns the serialised Rejections to send back."""
         sizes: list[MessagePart] = []
         try:
             if (reply := self._parse(stream, data)) is None:
@@ -123,7 +107,7 @@ class Inbox:
         if not reply.parts:
             raise StrayError("a reply without parts: must have one for each device")
 
-    def _reject(self, stream: _Stream, slot: int | None, error: Exception) -> RejectedMessage:
+    def _reject(self, stream: _Stream, slot: int | None, error: Exception) -> bytes:
         """Reject the reply of one device; without a slot, of all devices of the stream."""
         if not isinstance(error, MessageError):  # must not lose the replies of other devices
             logger.error("the reply of device %d failed", stream[slot or 0], exc_info=error)
@@ -136,9 +120,9 @@ class Inbox:
             for device in stream if slot is None else (stream[slot],):
                 self.replies.reject(device, str(error))
         self._rejections[stream] += 1
-        answer = encode_rejection(self._plan.round, slot, error.status, str(error))
-        self._byte_count.add_message(Direction.DOWN, [stream], len(answer))
-        return RejectedMessage(stream[slot or 0], str(error), answer)
+        rejection = encode_rejection(self._plan.round, slot, error.status, str(error))
+        self._byte_count.add_message(Direction.DOWN, [stream], len(rejection))
+        return rejection
 
     def is_flooding(self, stream: _Stream) -> bool:
         """Whether so much of a stream was rejected that it should be disconnected."""

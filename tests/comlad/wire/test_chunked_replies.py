@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from reply_samples import chunked_reply_to, reply_to
-from samples import accepted_vectors, dense_payload, open_inbox, reject, small
+from samples import accepted_vectors, dense_payload, open_inbox, reject, rejections_of, small
 
 from comlad.compression import Payload
 from comlad.errors import Status
@@ -63,7 +63,11 @@ def with_another_id(plan: RoundPlan) -> RoundPlan:
 
 
 def feed(inbox: Inbox, stream: tuple[int, ...], messages: list[bytes]) -> list[str]:
-    return [rejected.reason for message in messages for rejected in inbox.receive(stream, message)]
+    return [
+        rejection.reason
+        for message in messages
+        for rejection in rejections_of(inbox, stream, message)
+    ]
 
 
 class TestAReplyInChunks:
@@ -232,9 +236,9 @@ def test_rejects_invalid_chunks(
     *first, last = make(plan.plan_id)
     assert feed(inbox, (2,), first) == []
 
-    rejected, rejection = reject(inbox, (2,), last)
+    rejection = reject(inbox, (2,), last)
 
-    assert rejected.reason.startswith(reason)
+    assert rejection.reason.startswith(reason)
     assert rejection.status == status
     assert list(inbox.replies.rejected) == [2]
     assert feed(inbox, (2,), chunks(plan)) == ["a second reply of device 2: the first one is kept"]

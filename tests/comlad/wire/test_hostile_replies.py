@@ -102,10 +102,9 @@ class TestARejectedMessage:
     ) -> None:
         inbox, plan, _ = open_inbox(small())
 
-        rejected, rejection = reject(inbox, (2,), make(plan))
+        rejection = reject(inbox, (2,), make(plan))
 
-        assert rejected.reason.startswith(reason)
-        assert rejected.device == 2
+        assert rejection.reason.startswith(reason)
         assert rejection.status == status
         assert rejection.round == plan.round
 
@@ -115,7 +114,7 @@ class TestARejectedMessage:
         inbox, plan, _ = open_inbox(small())
         inbox.receive((2,), make(plan))
 
-        _, rejection = reject(inbox, (2,), reply_to(plan, [GOOD]))
+        rejection = reject(inbox, (2,), reply_to(plan, [GOOD]))
 
         assert inbox.replies.accepted == []
         assert inbox.replies.rejected[2].startswith(reason)
@@ -142,10 +141,10 @@ def test_accepts_a_reply_after_a_stray_message(
 ) -> None:
     inbox, plan, _ = open_inbox(small())
 
-    rejected, rejection = reject(inbox, (2,), make(plan))
+    rejection = reject(inbox, (2,), make(plan))
 
-    assert rejected.reason.startswith(reason)
+    assert rejection.reason.startswith(reason)
     assert rejection.status == status
-    assert inbox.replies.stray == [(2, rejected.reason)]
+    assert inbox.replies.stray == [(2, rejection.reason)]
     assert inbox.replies.missing() == [0, 1, 2, 3, 4]
     assert inbox.receive((2,), reply_to(plan, [GOOD])) == []

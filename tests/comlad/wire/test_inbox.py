@@ -16,6 +16,7 @@ from samples import (
     open_inbox,
     payloads_for,
     reject,
+    rejections_of,
     small,
     sparse_payload,
 )
@@ -77,7 +78,7 @@ class TestUncompressedVectors:
     def rejection_of(self, prepared: Prepared, plan: RoundPlan, payload: Payload) -> str | None:
         """The reason why the payload is rejected; None if it is accepted."""
         inbox = Inbox(Replies(prepared, plan), ByteCount(5))
-        rejections = inbox.receive((1, 3), reply_to(plan, [None, payload]))
+        rejections = rejections_of(inbox, (1, 3), reply_to(plan, [None, payload]))
         assert (3 in inbox.replies.accepted) == (not rejections)
         return rejections[0].reason if rejections else None
 
@@ -129,7 +130,7 @@ class TestUncompressedVectors:
         plan = replace(first_plan(large), full_round=False)
         uncompressed = dense_payload(np.ones(1000, np.float32))
 
-        _, rejection = reject(
+        rejection = reject(
             Inbox(Replies(large, plan), ByteCount(5)), (3,), reply_to(plan, [uncompressed])
         )
 
@@ -178,9 +179,9 @@ def test_loses_only_one_reply_by_an_error_of_the_compressor() -> None:
     inbox, plan, _ = open_inbox(small())
     inbox.replies.compressors[4] = Mock(read=Mock(side_effect=KeyError(7)), max_bytes=lambda _: 17)
 
-    rejected, rejection = reject(inbox, (4, 2), reply_to(plan, [GOOD, GOOD]))
+    rejection = reject(inbox, (4, 2), reply_to(plan, [GOOD, GOOD]))
 
-    assert rejected.reason.startswith("an error of the server: KeyError: 7")
+    assert rejection.reason.startswith("an error of the server: KeyError: 7")
     assert rejection.status == Status.INTERNAL
     assert (inbox.replies.accepted, list(inbox.replies.rejected)) == ([2], [4])
 
@@ -325,7 +326,7 @@ class TestCountedBytes:
         (rejected,) = inbox.receive(stream, b"\xff\xff\xff")
 
         assert counted.total(UP, MESSAGE) == 3
-        assert counted.total(DOWN, MESSAGE) == len(rejected.answer)
+        assert counted.total(DOWN, MESSAGE) == len(rejected)
 
 
 @pytest.mark.parametrize(

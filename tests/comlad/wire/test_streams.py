@@ -10,6 +10,7 @@ from samples import (
     open_inbox,
     payloads_for,
     reject,
+    rejections_of,
     small,
     sparse_payload,
 )
@@ -28,11 +29,11 @@ class TestASecondReply:
         inbox, plan, _ = open_inbox(small())
         inbox.receive((2,), reply_to(plan, [GOOD]))
 
-        rejected, rejection = reject(inbox, (2,), reply_to(plan, [self.OTHER]))
+        rejection = reject(inbox, (2,), reply_to(plan, [self.OTHER]))
 
-        assert rejected.reason == "a second reply of device 2: the first one is kept"
+        assert rejection.reason == "a second reply of device 2: the first one is kept"
         assert rejection.status == EXISTS
-        assert inbox.replies.stray == [(2, rejected.reason)]
+        assert inbox.replies.stray == [(2, rejection.reason)]
         assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
 
     def test_is_rejected_in_the_same_message(self) -> None:
@@ -40,7 +41,7 @@ class TestASecondReply:
         request = pb.TrainRequest.FromString(reply_to(plan, [GOOD, self.OTHER]))
         request.reply.parts[1].slot = 0
 
-        _, rejection = reject(inbox, (2,), request.SerializeToString())
+        rejection = reject(inbox, (2,), request.SerializeToString())
 
         assert rejection.status == EXISTS
         assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
@@ -51,19 +52,18 @@ class TestASharedStream:
         inbox, plan, _ = open_inbox(small())
         bad = sparse_payload(6, GOOD.indices, np.full(4, np.nan, np.float32))
 
-        rejected, rejection = reject(inbox, (4, 1, 3), reply_to(plan, [GOOD, bad, GOOD]))
+        rejection = reject(inbox, (4, 1, 3), reply_to(plan, [GOOD, bad, GOOD]))
 
         assert sorted(inbox.replies.accepted) == [3, 4]
         assert list(inbox.replies.rejected) == [1]
-        assert (rejected.device, rejection.slot) == (1, 1)
+        assert rejection.slot == 1
 
     def test_loses_all_replies_with_an_unreadable_message(self) -> None:
         inbox, _, _ = open_inbox(small())
 
-        rejected, rejection = reject(inbox, (4, 1, 3), b"\xff")
+        rejection = reject(inbox, (4, 1, 3), b"\xff")
 
         assert sorted(inbox.replies.rejected) == [1, 3, 4]
-        assert rejected.device == 4
         assert not rejection.HasField("slot")
 
     def test_cannot_reply_for_other_devices(self) -> None:
@@ -79,7 +79,7 @@ class TestASharedStream:
         data = reply_to(plan, payloads_for(prepared, plan) * 2)
         assert reply_bound(prepared, 1) < len(data)
 
-        _, rejection = reject(inbox, (2,), data)
+        rejection = reject(inbox, (2,), data)
         assert inbox.receive((0, 1, 3, 4), reply_to(plan, [GOOD] * 4)) == []
 
         assert rejection.status == TOO_LARGE
@@ -103,7 +103,7 @@ class TestAFlood:
         reply = pb.Reply(round=plan.round, plan_id=plan.plan_id, parts=[pb.DevicePart()] * 50_000)
         data = pb.TrainRequest(reply=reply).SerializeToString()
 
-        rejections = inbox.receive((2,), data)
+        rejections = rejections_of(inbox, (2,), data)
 
         assert len(rejections) < 20
         assert len(inbox.replies.stray) < 20
@@ -112,8 +112,8 @@ class TestAFlood:
     def test_is_not_one_rejection_for_each_device(self) -> None:
         inbox, plan, _ = open_inbox(small("devices.count=100", "devices.byzantine=0"))
 
-        rejections = inbox.receive(
-            tuple(range(100)), reply_to(plan, [dense_payload(np.zeros(2))] * 100)
+        rejections = rejections_of(
+            inbox, tuple(range(100)), reply_to(plan, [dense_payload(np.zeros(2))] * 100)
         )
 
         assert len(rejections) == 100
