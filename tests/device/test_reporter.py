@@ -14,7 +14,7 @@ from comlad.rounds import Assignment
 from comlad.runs import ClaimedMetrics
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import decode_welcome, encode_dataset, encode_report, encode_welcome, parse_report
-from comlad_device import _reports
+from comlad_device import _reporter
 from comlad_device._reporter import Reporter
 
 STREAM = (3, 1)
@@ -80,7 +80,7 @@ def test_are_left_out_while_an_earlier_model_is_evaluated(monkeypatch: pytest.Mo
         reporter.start(round(15))
         await when(reporter.take)
 
-    monkeypatch.setattr(_reports, "encode_report", encode)
+    monkeypatch.setattr(_reporter, "encode_report", encode)
     asyncio.run(test())
 
     assert evaluated == [0, 15]

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from comlad.config import require
 from comlad.datasets import Data
 from comlad.errors import ConfigError
-from comlad.problems._finite_sums import LinearModelObjective
+from comlad.problems._linear_models import LinearModelObjective
 from comlad.rng import Stream, run_generator
 
 

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.config import require
 from comlad.datasets import Data
 from comlad.errors import ConfigError
-from comlad.problems._finite_sums import row_products
+from comlad.problems._linear_models import row_products
 from comlad.problems._protocol import Objective
 
 

@@ -11,7 +11,7 @@ from comlad.config import require
 from comlad.datasets import Arrays, Data, SampleData, Samples, with_classes
 from comlad.errors import ConfigError
 from comlad.problems._features import float_features
-from comlad.problems._finite_sums import LinearModelObjective
+from comlad.problems._linear_models import LinearModelObjective
 
 Regularizer = Literal["l2", "non-convex"]
 

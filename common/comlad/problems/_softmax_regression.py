@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.datasets import Arrays, Data, SampleData
 from comlad.errors import ConfigError
 from comlad.problems._features import float_features
-from comlad.problems._finite_sums import (
+from comlad.problems._linear_models import (
     check_samples,
     class_count,
     common_scale,

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from comlad.config import invalid, is_reference, loaded_function, require, unknown
 from comlad.cores import available_cores
 from comlad.datasets import Arrays, Data
-from comlad.problems._finite_sums import check_samples, class_count, subset_scales
+from comlad.problems._linear_models import check_samples, class_count, subset_scales
 from comlad.problems._protocol import Objective, Vector
 from comlad.problems._torch_modules import LOSSES, MODULES
 from comlad.problems._torch_network import Network, Replica, checksum, draw, first_line
