@@ -32,7 +32,8 @@ class WatchedServer:
         """Take an event of `run_processes`."""
         if event["event"] == "listening":
             self.address = event["address"]
-            (self._process,) = psutil.Process().children()  # devices start later
+            children = psutil.Process().children()  # the newest, since devices start later
+            self._process = max(children, key=psutil.Process.create_time)
             self.idle_memory = self._process.memory_info().rss
         elif event["event"] == "round":
             self.closed = event["round"] + 1
