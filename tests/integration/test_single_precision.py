@@ -108,16 +108,16 @@ def test_attacks_send_float32(kind: str) -> None:
             assert payload.values.dtype == np.float32
 
 
-def test_the_server_keeps_its_model_in_float64() -> None:
-    experiment = prepared()
+def test_the_server_keeps_model_and_momentum_in_float32() -> None:
+    experiment = prepared(step={"learning_rate": 0.5, "momentum": 0.9})
     state = initial_state(experiment)
     plan = plan_round(experiment, state)
     payloads, _ = device_messages(local_group(experiment), plan.assignment_for(range(6)), {})
 
     state, _ = close_with(experiment, plan, state, dict(enumerate(payloads)))  # type: ignore[arg-type]
 
-    assert state.model.dtype == np.float64
-    assert (state.model != state.model.astype(np.float32)).any()
+    assert state.model.dtype == state.step_state["momentum"].dtype == np.float32
+    assert plan_round(experiment, state).model is state.model
 
 
 def test_rejects_a_float64_model_for_float32_gradients() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from comlad.config import invalid, read_toml, require
 from comlad.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices, listed
@@ -24,15 +24,17 @@ def model_file(start_from: str) -> Path:
     return path / "model.npy" if path.is_dir() else path
 
 
-def read_start(start_from: str, dimension: int | None = None) -> NDArray[np.float64]:
+def read_start(
+    start_from: str, dimension: int | None = None, dtype: DTypeLike = np.float64
+) -> NDArray[Any]:
     """Read the model, shape (Q,).
 
     Raises:
         ConfigError: The file is missing, or is not one of `dimension` finite numbers.
     """
     try:
-        with model_file(start_from).open("rb") as file:
-            model = np.lib.format.read_array(file).astype(np.float64, casting="same_kind")
+        with model_file(start_from).open("rb") as file, np.errstate(over="ignore"):
+            model = np.lib.format.read_array(file).astype(dtype, casting="same_kind", copy=False)
     except (OSError, TypeError, ValueError) as error:
         requirement = f"must be the directory of a finished run, or a .npy file ({error})"
         raise invalid("start_from", start_from, requirement) from error

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from math import isfinite
+from math import inf, isfinite, sqrt
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from comlad.rounds._quorum import expected_byzantine, skip_reason
 from comlad.rounds._replies import Replies
 from comlad.rounds._sparse_rule import aggregate_sparse, sparse_squared_distances
 from comlad.rounds._weights import first_samples, round_weights
+from comlad.steps import blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,10 @@ def close_round(
     except ConfigError as error:  # rules raise it if the accepted vectors are too few
         return closing.skipped(str(error))
     step = prepared.experiment.step
-    model, step_state = step(state.model, aggregate, state.round, state.step_state)
+    model, step_state = step(
+        state.model, aggregate.astype(state.model.dtype, copy=False), state.round, state.step_state
+    )
+    model = model.astype(state.model.dtype, copy=False)
     if not all(map(_is_finite, (model, *step_state.values()))):
         return closing.skipped("the new model or the step's state would not be finite")
     new_state = ServerState(
@@ -210,6 +214,10 @@ def _is_finite(array: NDArray[np.float64]) -> bool:
 @np.errstate(over="ignore")
 def update_norm(model: NDArray[np.float64], new_model: NDArray[np.float64]) -> float:
     """‖x_{t+1} − x_t‖₂; infinite if its square overflows."""
-    squares = new_model - model
-    squares *= squares
-    return float(np.sqrt(squares.sum()))
+    total = 0.0
+    for block in blocks(len(model)):
+        change = new_model[block] - model[block]
+        square = float(np.square(change).sum())
+        # The squares of float32 numbers may leave its range.
+        total += square if 1e-25 < square < inf else np.square(change, dtype=np.float64).sum()
+    return sqrt(total)

@@ -38,7 +38,7 @@ class ServerState:
 
     Args:
         round: t, the number of closed rounds.
-        model: x_t, float64, shape (Q,).
+        model: x_t, of the type of the problem's gradients, shape (Q,).
         estimator_states: By device id, the estimator state kept at the server, such as g_i of
             Byz-DM21.
         last_accepted: By device id; empty if the estimator is stateless.
@@ -52,7 +52,7 @@ class ServerState:
     """
 
     round: int
-    model: NDArray[np.float64]
+    model: NDArray[Any]
     estimator_states: Mapping[int, StateVectors] = field(default_factory=dict)
     last_accepted: Mapping[int, LastAccepted] = field(default_factory=dict)
     aggregate: NDArray[np.float64] | None = None
@@ -158,7 +158,8 @@ def initial_state(prepared: Prepared) -> ServerState:
     if experiment.start_from is None:
         model = objective.initial(run_generator(experiment.seed, Stream.INITIAL))
     else:
-        model = read_start(experiment.start_from, objective.dimension)
+        model = read_start(experiment.start_from, objective.dimension, objective.dtype)
+    model = model.astype(objective.dtype, copy=False)
     return ServerState(0, model, samples=prepared.samples if prepared.data.train else {})
 
 
@@ -233,7 +234,7 @@ def split_keys(data: bytes) -> tuple[bytes, ...]:
 def _model_as_sent(prepared: Prepared, model: NDArray[np.float64]) -> NDArray[Any]:
     """x_t, rounded to float32 if it is sent so; values beyond its range become the largest one."""
     dtype = prepared.objective.dtype
-    if prepared.experiment.downlink.model != "float32" and dtype == np.float64:
+    if prepared.experiment.downlink.model != "float32" or dtype == np.float32:
         return model
     largest = float(np.finfo(np.float32).max)
     return model.clip(-largest, largest).astype(np.float32).astype(dtype, copy=False)

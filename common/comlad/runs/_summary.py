@@ -16,11 +16,15 @@ from comlad.runs._bytes import overhead
 from comlad.runs._metrics import Metrics, metrics_to_json
 from comlad.runs._model_quality import diagnose
 from comlad.runs._totals import FAULTS, Totals
+from comlad.steps import blocks
 
 
 def model_sha256(model: NDArray[np.float64]) -> str:
     """The SHA-256 of a model as little-endian float64, to compare runs."""
-    return hashlib.sha256(model.astype("<f8", copy=False).data).hexdigest()
+    digest = hashlib.sha256()
+    for block in blocks(len(model)):
+        digest.update(model[block].astype("<f8", copy=False).data)
+    return digest.hexdigest()
 
 
 def summarise(

@@ -160,10 +160,10 @@ class Session:
     """
 
     def __init__(self, prepared: Prepared, snapshot: Snapshot | None = None) -> None:
-        self.state = initial_state(prepared)
         self.failure: str | None = None
         self._prepared = prepared
         if snapshot is None:
+            self.state = initial_state(prepared)
             self._initial = evaluate_model(prepared, self.state.model)
             self.totals = Totals(prepared.experiment.devices.count)
         else:

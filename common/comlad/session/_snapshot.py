@@ -77,10 +77,10 @@ class Snapshot:
             ConfigError: The model does not fit the experiment.
         """
         model = self.arrays.get("model")
-        shape = (prepared.objective.dimension,)
-        if model is None or model.shape != shape or model.dtype != np.float64:
+        shape, dtype = (prepared.objective.dimension,), prepared.objective.dtype
+        if model is None or model.shape != shape or model.dtype != dtype:
             found = "none" if model is None else f"{model.dtype} {model.shape}"
-            raise ConfigError(f"model {found}: must be float64 {shape}")
+            raise ConfigError(f"model {found}: must be {dtype} {shape}")
         estimator_states: dict[int, dict[str, Any]] = {}
         for path, array in self._under("estimators/").items():
             device, _, name = path.partition("/")
@@ -88,7 +88,7 @@ class Snapshot:
         rows = self.arrays.get("last_accepted")
         return ServerState(
             round=self.round,
-            model=model,  # type: ignore[arg-type]
+            model=model,
             estimator_states=estimator_states,
             last_accepted={
                 device: LastAccepted(next_round, checksum)

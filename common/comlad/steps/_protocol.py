@@ -20,9 +20,10 @@ class Step(Protocol):
     ) -> tuple[Vector, StepState]:
         """x_{t+1} and the new state, from x_t, the aggregate g_t, t and the state.
 
-        All vectors have shape (Q,). The state is empty before the first step. Model and state must
-        be new arrays: x_t may still be on its way to devices, and if x_{t+1} is not finite, the
-        server keeps x_t and the earlier state.
+        All vectors have shape (Q,) and the model's type: float64, or float32 for a neural network.
+        The state is empty before the first step. Model and state must be new arrays: x_t may still
+        be on its way to devices, and if x_{t+1} is not finite, the server keeps x_t and the earlier
+        state.
         """
 
 

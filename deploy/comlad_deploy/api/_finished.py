@@ -30,7 +30,7 @@ class FinishedRun:
 
     Attributes:
         metrics: Of the final model by name, such as "loss" and "accuracy"; NaN if not finite.
-        model: The final model, float64 of shape (Q,).
+        model: The final model, shape (Q,); float64, or float32 for a neural network.
         summary: The contents of summary.json.
     """
 
