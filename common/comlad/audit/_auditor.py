@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from numpy.random import Generator
 
-from comlad.audit._commitments import EMPTY_DIGEST, AuditedReplies, SentReply
+from comlad.audit._commitments import EMPTY_DIGEST, AuditedReplies, SentReply, state_digest
 from comlad.audit._comparison import Vector
 from comlad.audit._draw import Draw
 from comlad.audit._verifier import Case, Verdict, Verifier
@@ -258,7 +258,8 @@ class Auditor:
         prepared, ledger = self._prepared, self.ledger
         committed, last_model = dict(ledger.committed), ledger.last_model
         for device in filter(replies.has_state, replies.recovered):
-            committed[device] = *committed.get(device, ())[:1], replies.recovered_digest(device)
+            recovered = state_digest(replies.recovered_state(device))
+            committed[device] = *committed.get(device, ())[:1], recovered
         for device, accepted in state.last_accepted.items():
             if accepted.next_round == state.round:
                 committed[device] = (replies.sent[device].after,)

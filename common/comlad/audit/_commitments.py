@@ -85,11 +85,11 @@ class AuditedReplies(Replies):
         names = self.prepared.experiment.estimator.replicated if self.has_state(device) else ()
         return {name: self._states[device][name] for name in names}
 
-    def recovered_digest(self, device: int) -> bytes:
-        """The digest of the private state that replaces a lost one in this round."""
+    def recovered_state(self, device: int) -> StateVectors:
+        """The private state that replaces a lost one in this round."""
         estimator = self.prepared.experiment.estimator
         state = estimator.recover(self._states.get(device, {}), self.plan.model)
-        return state_digest(private_state(estimator, state))
+        return private_state(estimator, state)
 
     def _read_commitment(self, device: int, data: bytes) -> tuple[bytes, bytes]:
         if len(data) < COMMITMENT_BYTES:
@@ -99,7 +99,7 @@ class AuditedReplies(Replies):
             is_known = before == EMPTY_DIGEST
         else:
             is_known = before in self._committed.get(device, ()) or (
-                device in self.recovered and before == self.recovered_digest(device)
+                device in self.recovered and before == state_digest(self.recovered_state(device))
             )
         if not is_known:  # no proof of an attack: restarts of both ends can cause it
             reason = "a reply from an unknown estimator state: must be the committed one"

@@ -101,7 +101,7 @@ class Verifier:
         try:
             own = self._compute(case)
         except KeyError as error:
-            if not case.before:
+            if case.before is None:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
         if not own.largest < _HUGE:
@@ -112,6 +112,11 @@ class Verifier:
         ):
             return Verdict(scale)
         return self._compare(case, own, honest, scale)
+
+    @np.errstate(all="ignore")
+    def state_after(self, case: Case) -> StateVectors:
+        """The private state that follows from an accepted reply, and from the state before it."""
+        return self._state_after(self._compute(case), self.read(case))
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
@@ -164,11 +169,12 @@ class Verifier:
                 return Verdict(scale)
             return Verdict(scale, f"its reply is invalid: {error}", tolerance, expected)
         after, compressor = self._state_after(own, payload), self._compressor(case)
-        # Sums with the state are rounded, too. By coordinate, since a device can inflate its state.
-        used = [own.state[name] for name in own.state.keys() - {LAST_MODEL}]
-        of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, [own.residual, *used]))
+        # Sums with the state are rounded, too. Limited, since a device can inflate its state.
+        used = list(_results(own).values())
         if case.after is not None:
-            of_state += 8 * np.finfo(expected.dtype).eps * np.abs(dense(payload, expected))
+            used.append(dense(payload, expected))
+        of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, used))
+        of_state = np.fmin(of_state, MAX_TOLERANCE * scale)
         nearby, bound = self._nearby(case, _SHIFT), tolerance
         while True:
             allowed = tolerance + of_state
@@ -188,7 +194,7 @@ class Verifier:
             if not other.largest < _HUGE:
                 return Verdict(scale)
             moved = _excess(_results(other), _results(own), of_state)
-            tolerance = max(tolerance, bound + _MARGIN * moved)
+            tolerance = max(tolerance, bound + _MARGIN * min(moved, scale))
 
     def _compute(self, case: Case) -> _Computed:
         state: StateVectors = {**(case.before or {}), **case.known}

@@ -13,7 +13,8 @@ from samples import fresh_rng, small
 from comlad.audit import Case, SentReply, Verifier, unlike_host_risk
 from comlad.audit._commitments import state_digest
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared
+from comlad.estimators import ESTIMATORS
+from comlad.experiment import Prepared, needs_commitments
 from comlad.session import Session, Simulation
 
 on_x86 = pytest.mark.skipif(
@@ -120,6 +121,24 @@ def test_binds_a_device_to_its_states() -> None:
     assert "does not follow" in verify(committed_to(false), 0).reason
     assert "does not follow" in verify(committed_to({}), 0).reason
     assert "another estimator state" in verify(replace(case, before=false), 0).reason
+
+
+@pytest.mark.parametrize(
+    "kind", [kind for kind, made in ESTIMATORS.builtin.items() if needs_commitments(made())]
+)
+@pytest.mark.parametrize("compressor", [None, {"kind": "qsgd", "levels": 255}])
+def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
+    """In a round without an audit, a device can commit to any state."""
+    case = second_reply(prepared := honest(estimator={"kind": kind}, compressor=compressor))
+    other = second_reply(honest(estimator={"kind": kind}, compressor=compressor, seed=99)).sent
+    own = dict(case.before or {})
+    states = [{}, *({key: own[key] for key in own if key != name} for name in own)]
+    for size in (1e25, 1.7e308):
+        states += [own | {name: np.full(6, size)} for name in (*own, "unused")]
+
+    for state in states:
+        sent = other._replace(before=state_digest(state))
+        assert Verifier(prepared).verify(replace(case, sent=sent, before=state), 0).reason, state
 
 
 def test_allows_no_rounding_of_the_model_in_a_state() -> None:
