@@ -44,6 +44,7 @@ STREAMS: tuple[tuple[int, ...], ...] = ((2,), (4, 0, 3))
 FORMATS: dict[str, dict[str, Any]] = {
     **{name: {"kind": "identity", "values": name} for name in get_args(ValueType)},
     **{kind: {"kind": kind} for kind in ("natural", "scaled-sign", "terngrad")},
+    "chunks": {"kind": "chunk-quantization", "chunk": 8},
     "two levels": {"kind": "stochastic-quantization"},
     "qsgd": {"kind": "qsgd", "levels": 5},
     "natural float64": {"kind": "natural", "values": "float64"},

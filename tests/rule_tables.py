@@ -4,6 +4,7 @@ from typing import Any
 
 RULES: list[dict[str, Any]] = [
     {"kind": "mean"},
+    {"kind": "mean-of-senders"},
     {"kind": "trimmed-mean"},
     {"kind": "trimmed-mean", "trim": 1},
     {"kind": "trimmed-mean", "trim": 0.25},
@@ -40,7 +41,7 @@ PREAGGREGATIONS: list[dict[str, Any]] = [
 WEIGHTED: list[dict[str, Any]] = [
     *({"kind": kind} for kind in ("mean", "trimmed-mean", "median", "meamed", "phocas", "faba")),
     *({"kind": kind} for kind in ("geometric-median", "caf", "centered-clipping")),
-    *({"kind": kind} for kind in ("maximum-correntropy", "norm-thresholding")),
+    *({"kind": kind} for kind in ("maximum-correntropy", "norm-thresholding", "mean-of-senders")),
     *({"kind": kind, "trim": 0.25} for kind in ("trimmed-mean", "phocas")),
     *({"kind": kind, "neighbors": "n-f-1"} for kind in ("krum", "multi-krum")),
     {"kind": "mda", "exact": False},

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from comlad.compression import ScaledSign, TopK, chain_stages
+from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
 from comlad.devices import Arithmetic, ArithmeticProbe
 from comlad.experiment import Prepared
 from comlad.runs import printable
@@ -54,7 +54,7 @@ class Fingerprints:
         if prepared.decoder is not None:
             text += f"; decoding takes relative differences of {prepared.rounding:.0e} for rounding"
             stages = chain_stages(prepared.experiment.compressor)
-            if any(isinstance(stage, TopK | ScaledSign) for stage in stages):
+            if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
                 text += ", but where a last bit changes a choice of the compressor, an honest "
                 text += "device counts as Byzantine in that round"
         return text

@@ -268,9 +268,10 @@ class TestRegression:
         """In the loss, or between two evaluations in the vectors of any compressor."""
         problem = {"kind": "ridge-regression", "data": "my.csv"}
         keys = {"top-k": {"keep": 2}, "random-sparsification": {"keep": 2}, "qsgd": {"levels": 4}}
+        keys["turns"], biased = {"keep": 2}, ("top-k", "scaled-sign", "turns", "chunk-quantization")
         parts = {
             "compressor": {"kind": kind, **keys.get(kind, {})},
-            "estimator": {"kind": "ef21" if kind in ("top-k", "scaled-sign") else "plain"},
+            "estimator": {"kind": "ef21" if kind in biased else "plain"},
         }
 
         with pytest.raises(SystemExit, match="1"):

@@ -13,7 +13,7 @@ from comlad.aggregation._geometric_median import GeometricMedian
 from comlad.aggregation._krum import Krum, MultiKrum
 from comlad.aggregation._maximum_correntropy import MaximumCorrentropy
 from comlad.aggregation._mda import MDA
-from comlad.aggregation._mean import Mean
+from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
 from comlad.aggregation._median import Median
 from comlad.aggregation._monna import MoNNA
@@ -66,6 +66,7 @@ __all__ = [
     "MaximumCorrentropy",
     "Mean",
     "MeanAroundMedian",
+    "MeanOfSenders",
     "Median",
     "MoNNA",
     "MultiKrum",
@@ -100,6 +101,7 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "maximum-correntropy": MaximumCorrentropy,
         "mda": MDA,
         "meamed": MeanAroundMedian,
+        "mean-of-senders": MeanOfSenders,
         "median": Median,
         "monna": MoNNA,
         "multi-krum": MultiKrum,

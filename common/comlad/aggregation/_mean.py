@@ -1,4 +1,4 @@
-"""The mean."""
+"""The mean, of all vectors or of those that have a coordinate."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -40,6 +40,46 @@ class Mean:
         if context.weights is not None:
             values = values * context.weights
         return np.bincount(indices, values, dimension) / n
+
+
+@dataclass(frozen=True, slots=True)
+class MeanOfSenders:
+    """In each coordinate the mean of the values that are not zero, for sparse vectors; not robust.
+
+    After top-k most coordinates have one sender or none, and the mean of all n vectors would
+    divide them by n. With `clipping` to the median norm before it, a Byzantine vector is no longer
+    than an honest one, but it alone decides the coordinates that no other device has sent.
+    Sparse updates are combined so in DeMo (Peng et al., arXiv 2411.19870).
+    """
+
+    uses_weights: ClassVar[bool] = True
+
+    def check(self, n: int, f: int) -> None:
+        require(n >= 1, "n", n, "the mean needs at least one vector")
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+        self.check(context.count(vectors), context.f)
+        weights = np.ones(len(vectors)) if context.weights is None else context.weights
+        column = weights.astype(np.float64)[:, None]
+
+        def mean(block: NDArray[np.floating]) -> NDArray[np.float64]:
+            sums: NDArray[np.float64] = (column * block).sum(axis=0)
+            sums /= np.maximum((column * (block != 0)).sum(axis=0), 1)
+            return sums
+
+        return by_columns(mean, vectors)
+
+    def aggregate_sparse(
+        self,
+        indices: NDArray[np.int64],
+        values: NDArray[np.float64],
+        n: int,
+        dimension: int,
+        context: Context,
+    ) -> NDArray[np.float64]:
+        weights = 1.0 if context.weights is None else context.weights
+        senders = np.bincount(indices, weights * (values != 0), dimension)
+        return np.bincount(indices, weights * values, dimension) / np.maximum(senders, 1)
 
 
 def _mean(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:

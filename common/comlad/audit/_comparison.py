@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from comlad.compression import (
     COMPRESSORS,
+    ChunkQuantization,
     Compressor,
     Draws,
     Identity,
@@ -25,6 +26,7 @@ from comlad.compression import (
     StochasticQuantization,
     TernGrad,
     TopK,
+    Turns,
     chain_stages,
 )
 
@@ -60,7 +62,7 @@ def could_give(
     floats, (first, *others) = np.finfo(vector.dtype), chain_stages(compressor)
     rounding = _OWN_ROUNDING * float(floats.eps)
     ends = vector + _OUTWARD * (tolerance + rounding * np.abs(vector) + float(floats.tiny))
-    if not isinstance(first, RandomSparsification | TopK):
+    if not isinstance(first, RandomSparsification | TopK | Turns):
         return _has_values(first, ends, sent, draws, rounding)
 
     def draws_of_values() -> Draws:
@@ -73,12 +75,15 @@ def could_give(
     kept = ends[:, sent.indices]
     if isinstance(first, TopK):
         least, most = _magnitudes(ends)
-        if most[sent.indices].min() < np.delete(least, sent.indices).max(initial=0):
+        least[sent.indices], chunk = 0, min(first.chunk or len(vector), len(vector))
+        left_out = np.maximum.reduceat(least, np.arange(0, len(vector), chunk))
+        if (most[sent.indices] < left_out[sent.indices // chunk]).any():
             return False
-    elif not np.array_equal(sent.indices, first.draw_indices(len(vector), draws())):
-        return False
-    elif first.scaled:
-        kept *= len(vector) / len(sent.indices)
+    elif isinstance(first, RandomSparsification):
+        if not np.array_equal(sent.indices, first.draw_indices(len(vector), draws())):
+            return False
+        if first.scaled:
+            kept *= len(vector) / len(sent.indices)
     if not others:
         return _has_values(Identity(first.values), kept, sent, draws_of_values, rounding)
     kept = kept.astype(first.values).astype(np.float64)
@@ -101,6 +106,8 @@ def dense(payload: Payload, like: Vector) -> Vector:
 def _has_values(
     stage: Compressor, ends: _Intervals, sent: Payload, draws: Callable[[], Draws], rounding: float
 ) -> bool:
+    if isinstance(stage, ChunkQuantization):
+        return _has_levels(stage, ends, sent)
     if isinstance(stage, Qsgd | TernGrad | ScaledSign | StochasticQuantization):
         scales = np.frombuffer(sent.value_bytes, "<f8", stage.scale_count)
         if isinstance(stage, StochasticQuantization):
@@ -135,6 +142,38 @@ def _quantized(
     norms = largest[1] * np.sqrt(np.square(magnitudes / (largest[1] or 1)).sum(axis=1))
     fractions, multiples = np.modf(np.abs(ends) / (scale or 1) * stage.levels)
     return norms, np.sign(ends) * scale * ((multiples + (uniforms < fractions)) / stage.levels)
+
+
+def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bool:
+    """Check the signs, the scales of each chunk, and the levels that follow from these."""
+    count, levels = ends.shape[1], np.abs(sent.values)
+    # It computes in float32, and cuts its scales to 8 significant bits.
+    ends = ends + _OUTWARD * ((stage.chunk + _OWN_ROUNDING) * 2.0**-23 * np.abs(ends) + 2.0**-120)
+    cut = np.array([[1 - 2.0**-7], [1]])
+    if ((sent.values > 0) & (ends[1] < 0) | (sent.values < 0) & (ends[0] > 0)).any():
+        return False
+    magnitudes, chunks = _magnitudes(ends), np.arange(count) // stage.chunk
+    low, *steps = stage.scales(sent.value_bytes, count).T[:, chunks].astype(np.float64)
+    if stage.values <= 2:
+        is_large, limits = levels > low, np.sqrt(_group_means(magnitudes**2, chunks))
+        is_divided = np.where(is_large, magnitudes[1] >= limits[0], magnitudes[0] <= limits[1])
+        means = cut * _group_means(magnitudes, 2 * chunks + is_large)
+        return (stage.values == 1 or bool(is_divided.all())) and _within(levels, means)
+    step, top, starts = steps[0], 2 ** (stage.values - 1) - 1, np.arange(0, count, stage.chunk)
+    smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunks]
+    largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunks]
+    multiples = np.rint((magnitudes - low) / np.where(step > 0, step, 1)).clip(0, top)
+    return (
+        _within(low, cut * smallest)
+        and _within(step, cut * (largest - low) / top)
+        and _within(levels, (low + multiples * step).astype(np.float32))
+    )
+
+
+def _group_means(ends: _Intervals, groups: NDArray[Any]) -> _Intervals:
+    """For each coordinate the interval of the mean of its group."""
+    sizes = np.bincount(groups)[groups]
+    return np.array([np.bincount(groups, end)[groups] / sizes for end in ends])
 
 
 def _magnitudes(ends: _Intervals) -> _Intervals:

@@ -1,6 +1,7 @@
 """Compressors C(·) of the devices' vectors, and the payloads that they write and read."""
 
-from comlad.compression._chain import Chain, chain_compressors, chain_stages
+from comlad.compression._chain import Chain, chain_compressors, chain_stages, keep_for_bits
+from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import ValueType
 from comlad.compression._identity import Identity
 from comlad.compression._natural import Natural
@@ -26,12 +27,14 @@ from comlad.compression._scaled_sign import ScaledSign
 from comlad.compression._stochastic_quantization import StochasticQuantization
 from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK
+from comlad.compression._turns import Turns
 from comlad.registry import Registry
 
 __all__ = [
     "COMPRESSORS",
     "Buffer",
     "Chain",
+    "ChunkQuantization",
     "Compressor",
     "DataIndependentSparsifier",
     "Draws",
@@ -49,11 +52,13 @@ __all__ = [
     "SupportsMask",
     "TernGrad",
     "TopK",
+    "Turns",
     "ValueType",
     "chain_compressors",
     "chain_stages",
     "decode_indices",
     "encode_indices",
+    "keep_for_bits",
     "mask_for",
     "mask_scope",
     "matches_its_bytes",
@@ -66,6 +71,7 @@ COMPRESSORS: Registry[Compressor] = Registry(
     Compressor,
     {
         "identity": Identity,
+        "chunk-quantization": ChunkQuantization,
         "natural": Natural,
         "qsgd": Qsgd,
         "random-sparsification": RandomSparsification,
@@ -73,5 +79,6 @@ COMPRESSORS: Registry[Compressor] = Registry(
         "stochastic-quantization": StochasticQuantization,
         "terngrad": TernGrad,
         "top-k": TopK,
+        "turns": Turns,
     },
 )

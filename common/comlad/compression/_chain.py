@@ -1,13 +1,16 @@
 """Two-stage compression: a sparsifier, then a compressor for the kept values."""
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES
+from comlad.compression._identity import Identity
 from comlad.compression._payload import Buffer, Indices, Payload
 from comlad.compression._protocol import (
     Compressor,
@@ -21,9 +24,9 @@ from comlad.compression._protocol import (
     mask_scope,
     preserved_structure,
 )
-from comlad.compression._random_sparsification import RandomSparsification
-from comlad.compression._top_k import TopK
-from comlad.config import error_context, invalid
+from comlad.compression._rice import mean_index_bits
+from comlad.compression._sparsity import BaseSparsifier
+from comlad.config import error_context, invalid, require
 from comlad.errors import ConfigError
 
 # From the weakest to the strongest.
@@ -130,7 +133,7 @@ def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
     if isinstance(second, Sparsifier):
         requirement = "must compress what stage 1 keeps, as qsgd does; not a second sparsifier"
         raise invalid("[[compressor]] stage 2 kind", _kind_of(second), requirement)
-    if isinstance(first, RandomSparsification | TopK) and first.values in TWO_BYTE_TYPES:
+    if isinstance(first, BaseSparsifier) and first.values in TWO_BYTE_TYPES:
         requirement = "must be float64 or float32, since stage 2 determines the sent values"
         raise invalid("[[compressor]] stage 1 values", first.values, requirement)
     return Chain(first, second)
@@ -141,6 +144,31 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
     if isinstance(compressor, Chain):
         return compressor.first, compressor.second
     return (compressor,)
+
+
+def keep_for_bits(bits: float, compressor: Compressor) -> float:
+    """The fraction `keep`, up to 1, with which a long vector takes so many bits a coordinate.
+
+    Values, scales and the Rice code of evenly spread indices count.
+
+    Args:
+        bits: For each coordinate of the whole vector.
+        compressor: A built-in sparsifier, or a chain that begins with one; its `keep` is ignored.
+
+    Raises:
+        ConfigError: `bits` is no positive number, or the compressor has no `keep`.
+    """
+    require(0 < bits < inf, "bits", bits, "must be a positive number")
+    first, *second = chain_stages(compressor)
+    if not isinstance(first, BaseSparsifier):
+        raise invalid("kind", _kind_of(first), "must be a sparsifier, such as turns or top-k")
+    values, length = second[0] if second else Identity(first.values), 10**7
+
+    def size(count: int) -> float:
+        indices = mean_index_bits(length, count) if mask_scope(compressor) == "none" else 0
+        return 8 * values.max_bytes(count) + indices
+
+    return max(bisect_right(range(1, length + 1), bits * length, key=size), 1) / length
 
 
 def _kind_of(compressor: Compressor) -> str:

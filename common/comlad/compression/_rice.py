@@ -88,6 +88,12 @@ def max_index_bytes(dimension: int, count: int) -> int:
     return (count * (1 + width) + (dimension - count >> width) + 7) // 8
 
 
+def mean_index_bits(dimension: int, count: int) -> float:
+    """The expected size of the Rice code of `count` random indices, whose gaps are geometric."""
+    width = rice_parameter(dimension, count)
+    return count * (width + 1 / (1 - (1 - count / dimension) ** (1 << width)))
+
+
 @lru_cache(maxsize=256)  # called several times per vector, mostly with the same arguments
 def rice_parameter(dimension: int, kept: int) -> int:
     """Number w of low bits of each gap that the Rice code sends unchanged.

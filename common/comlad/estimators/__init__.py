@@ -1,6 +1,11 @@
 """Gradient estimators: what a device compresses, and how the server reconstructs its gradient."""
 
-from comlad.estimators._base import ESTIMATE, learns_from_messages, reconstructs, sends_gradients
+from comlad.estimators._base import (
+    ESTIMATE,
+    aggregates_messages,
+    learns_from_messages,
+    sends_gradients,
+)
 from comlad.estimators._dasha_page import ByzDashaPage
 from comlad.estimators._diana import Diana
 from comlad.estimators._dm21 import ByzDm21, ByzVrDm21
@@ -45,12 +50,12 @@ __all__ = [
     "StateSize",
     "StateVectors",
     "WorkerMomentum",
+    "aggregates_messages",
     "can_recover_fully",
     "fingerprint",
     "is_stateful",
     "keeps_device_state",
     "learns_from_messages",
-    "reconstructs",
     "sends_gradients",
 ]
 

@@ -12,7 +12,6 @@ from comlad.estimators._protocol import (
     StateSize,
     StateVectors,
     Vector,
-    is_stateful,
 )
 
 ESTIMATE = "estimate"  # g_i
@@ -66,9 +65,9 @@ def learns_from_messages(estimator: Estimator) -> bool:
     return type(estimator).commit is not BaseEstimator.commit
 
 
-def reconstructs(estimator: Estimator) -> bool:
-    """Check that the server has to call `reconstruct`, also without a state."""
-    return is_stateful(estimator) or type(estimator).reconstruct is not BaseEstimator.reconstruct
+def aggregates_messages(estimator: Estimator) -> bool:
+    """Check that the rule is given the decoded messages as they are."""
+    return type(estimator).reconstruct is BaseEstimator.reconstruct
 
 
 def sends_gradients(estimator: Estimator) -> bool:

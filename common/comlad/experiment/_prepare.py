@@ -7,7 +7,13 @@ from typing import Any, cast
 
 import numpy as np
 
-from comlad.aggregation import SparseAggregator
+from comlad.aggregation import (
+    AGGREGATORS,
+    PREAGGREGATORS,
+    AdaptiveRobustClipping,
+    Clipping,
+    SparseAggregator,
+)
 from comlad.coding import DecodableCoding, coded_dtype, possible_subsets
 from comlad.compression import (
     COMPRESSORS,
@@ -18,6 +24,7 @@ from comlad.compression import (
     Identity,
     Sparsifier,
     SupportsMask,
+    Turns,
     chain_stages,
     mask_scope,
     matches_its_bytes,
@@ -38,7 +45,7 @@ from comlad.datasets import (
     without_copies,
 )
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import CompressionBounds, Plain
+from comlad.estimators import CompressionBounds, aggregates_messages
 from comlad.experiment._audit_table import COMMITMENT_BYTES, needs_commitments
 from comlad.experiment._devices import Local
 from comlad.experiment._experiment import Experiment
@@ -192,15 +199,40 @@ class Prepared:
         return rounding_bound(self.objective, self.batch) + float(sent.eps)
 
     @cached_property
+    def _sparsifier(self) -> Sparsifier | None:
+        """The sparsifier, if the rule is given its vectors in all rounds."""
+        first = chain_stages(self.experiment.compressor)[0]
+        if self.decoder is not None or not aggregates_messages(self.experiment.estimator):
+            return None
+        return first if isinstance(first, Sparsifier) and len(self.compressors) == 1 else None
+
+    @cached_property
+    def aggregates_mask(self) -> bool:
+        """True if the rule is given only the columns of the round's common mask."""
+        sparsifier, aggregator = self._sparsifier, self.experiment.aggregator
+        if sparsifier is None or mask_scope(sparsifier) != "round":
+            return False
+        # Turns are defined so. With other masks it is a shortcut, for rules that ignore zeros.
+        builtin = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
+        is_builtin = all(type(part) in builtin for part in (aggregator.rule, *aggregator.before))
+        return isinstance(sparsifier, Turns) or (is_builtin and not aggregator.uses_previous)
+
+    @cached_property
+    def steps_on_mask(self) -> bool:
+        """True if a round changes the model only in the coordinates of its common mask."""
+        step = self.experiment.step
+        return self.aggregates_mask and type(step) is Sgd and step.is_plain
+
+    @cached_property
     def sparse_rule(self) -> SparseAggregator | None:
         """The rule, if it aggregates the devices' sparse payloads without a matrix of them."""
-        aggregator, estimator = self.experiment.aggregator, self.experiment.estimator
-        if aggregator.before or type(estimator) is not Plain:  # nor a subclass
+        sparsifier, aggregator = self._sparsifier, self.experiment.aggregator
+        only_clips = set(map(type, aggregator.before)) <= {Clipping, AdaptiveRobustClipping}
+        if sparsifier is None or self.aggregates_mask or not only_clips:
             return None
-        rule, first = aggregator.rule, chain_stages(self.experiment.compressor)[0]
-        kept = first.kept_count(self.width) if isinstance(first, Sparsifier) else self.width
-        if self.decoder is not None or kept > _MAX_DENSITY * self.width:
+        if sparsifier.kept_count(self.width) > _MAX_DENSITY * self.width:
             return None
+        rule = aggregator.rule
         if not has_shortcut(type(rule), "__call__", "aggregate_sparse"):
             return None
         return cast("SparseAggregator", rule)

@@ -2,7 +2,14 @@
 
 import numpy as np
 
-from comlad.aggregation import AGGREGATORS, AdaptiveRobustClipping, Clipping, Context, Mean
+from comlad.aggregation import (
+    AGGREGATORS,
+    AdaptiveRobustClipping,
+    Clipping,
+    Context,
+    Mean,
+    MeanOfSenders,
+)
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.experiment._experiment import experiment_warnings
 from comlad.experiment._prepare import Prepared
@@ -58,7 +65,7 @@ def _audit_warnings(prepared: Prepared) -> list[str]:
         return warnings
     aggregator = experiment.aggregator
     clips = any(isinstance(each, AdaptiveRobustClipping | Clipping) for each in aggregator.before)
-    if isinstance(aggregator.rule, Mean) and not clips and prepared.decoder is None:
+    if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and prepared.decoder is None:
         warnings.append(
             "[audit] with the mean and no clipping: one long vector ruins the model before its "
             'device is caught; must have [aggregator] before = [{ kind = "arc" }]'

@@ -12,12 +12,17 @@ from numpy.typing import NDArray
 from comlad.aggregation import Context, SparseAggregator, squared_distances_to
 from comlad.coding import DecodableCoding, ReceivedVectors
 from comlad.errors import ConfigError
-from comlad.estimators import ServerContext, fingerprint, is_stateful, reconstructs
+from comlad.estimators import (
+    ServerContext,
+    aggregates_messages,
+    fingerprint,
+    is_stateful,
+)
 from comlad.rng import Stream, run_generator
 from comlad.rounds._plan import LastAccepted, ServerState
 from comlad.rounds._quorum import expected_byzantine, skip_reason
 from comlad.rounds._replies import Replies
-from comlad.rounds._sparse_rule import aggregate_sparse, sparse_squared_distances
+from comlad.rounds._sparse_rule import aggregate_sparse, clipped, sparse_squared_distances
 from comlad.rounds._weights import first_samples, round_weights
 from comlad.steps import blocks
 
@@ -69,13 +74,18 @@ def close_round(
         aggregate = closing.aggregate()
     except ConfigError as error:  # rules raise it if the accepted vectors are too few
         return closing.skipped(str(error))
-    step = prepared.experiment.step
+    step, columns, dtype = prepared.experiment.step, replies.columns, state.model.dtype
+    if columns is not None and (prepared.keeps_aggregate or not prepared.steps_on_mask):
+        aggregate, columns = _with_values(np.zeros(prepared.width), columns, aggregate), None
+    model = state.model if columns is None else state.model[columns]
     model, step_state = step(
-        state.model, aggregate.astype(state.model.dtype, copy=False), state.round, state.step_state
+        model, aggregate.astype(dtype, copy=False), state.round, state.step_state
     )
-    model = model.astype(state.model.dtype, copy=False)
+    model = model.astype(dtype, copy=False)
     if not all(map(_is_finite, (model, *step_state.values()))):
         return closing.skipped("the new model or the step's state would not be finite")
+    if columns is not None:
+        model = _with_values(state.model.copy(), columns, model)
     new_state = ServerState(
         round=state.round + 1,
         model=model,
@@ -102,16 +112,17 @@ class _Closing:
         self.last_accepted = {} if restarts else dict(state.last_accepted)
         self.decoder_state = state.decoder_state
         self.outcome = Outcome()
+        previous, columns = state.aggregate, replies.columns
         self._context = Context(
             f=expected_byzantine(prepared, replies.count),
             # Most rules draw only to break ties, if at all.
             generator=_rule_generator(prepared.experiment.seed, state.round),
             devices=self._devices,
-            previous=state.aggregate,
+            previous=previous if previous is None or columns is None else previous[columns],
         )
 
     def aggregate(self) -> NDArray[np.float64]:
-        """The aggregate g_t, or the decoded mean; shape (Q,).
+        """The aggregate g_t, or the decoded mean; shape (Q,), or that of `Replies.columns`.
 
         Raises:
             ConfigError: Why the round must be skipped.
@@ -123,10 +134,13 @@ class _Closing:
         if self._state.samples:
             weights, f = round_weights(self._replies, self._state.samples)
             self._context = replace(self._context, f=f, weights=weights).without_equal_weights()
+        is_direct = aggregates_messages(experiment.estimator)
+        if is_direct and is_stateful(experiment.estimator):
+            self.last_accepted |= dict.fromkeys(self._devices, LastAccepted(self._state.round + 1))
         if prepared.sparse_rule is not None:
             return self._apply_sparse_rule(prepared.sparse_rule)
         vectors = self._replies.take_vectors()
-        if reconstructs(experiment.estimator):
+        if not is_direct:
             self._reconstruct(vectors)
         if prepared.decoder is not None:
             return self._decode(prepared.decoder, vectors)
@@ -142,7 +156,10 @@ class _Closing:
     def _apply_sparse_rule(self, rule: SparseAggregator) -> NDArray[np.float64]:
         prepared, vectors = self._prepared, self._replies.take_sparse()
         prepared.experiment.aggregator.check(self._context.count(vectors), self._context.f)
-        aggregate = aggregate_sparse(rule, vectors, prepared.width, self._context)
+        given = vectors
+        for clipping in prepared.experiment.aggregator.before:
+            given = clipped(clipping, given, self._context, prepared.dtype)
+        aggregate = aggregate_sparse(rule, given, prepared.width, self._context)
         if self._measured:
             self._set_distances(sparse_squared_distances(vectors, aggregate))
         return aggregate
@@ -191,6 +208,11 @@ class _Closing:
         """The state and the outcome after a round that does not change the model."""
         state = replace(self._state, round=self._state.round + 1, decoder_state=self.decoder_state)
         return state, replace(self.outcome, skipped=reason, distances={})
+
+
+def _with_values(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
+    vector[indices] = values
+    return vector
 
 
 def _rule_generator(seed: int, round: int) -> Callable[[], Generator]:

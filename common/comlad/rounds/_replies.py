@@ -47,8 +47,13 @@ class Replies:
         # The one exception: a rule for sparse vectors gets them as they are, and no matrix.
         self._sparse: dict[int, SparseVector] = {}
         self._vectors: NDArray[Any] | None = None
+        # The coordinates of the matrix's columns; None: all.
+        self.columns: NDArray[np.int64] | None = None
+        if prepared.aggregates_mask:
+            self.columns = mask_for(experiment.compressor, self._width, plan.common_mask_key)
         if prepared.sparse_rule is None:
-            self._vectors = np.empty((len(participants), prepared.width), prepared.dtype)
+            width = self._width if self.columns is None else len(self.columns)
+            self._vectors = np.empty((len(participants), width), prepared.dtype)
 
     def accept(self, device: int, value_bytes: Buffer, index_bytes: bytes) -> None:
         """Check the reply of a device, the bytes of its values and indices, and keep its vector.
@@ -71,13 +76,15 @@ class Replies:
         # A wider type may overflow in the row. To search the bytes is faster than `all`.
         if floats.itemsize > self._dtype.itemsize or 0 in np.isfinite(floats).tobytes():
             _require_finite(floats, self._dtype)
-        if self._vectors is not None:
-            payload.write_to(self._vectors[self._rows[device]])
-        else:
+        if self._vectors is None:
             assert kept is not None  # the compressor is a sparsifier
             # With half of the memory, unless all devices share the array.
             compact = kept if self.plan.common_mask_key else kept.astype(np.int32)
             self._sparse[device] = SparseVector(compact, floats)
+        elif self.columns is None:
+            payload.write_to(self._vectors[self._rows[device]])
+        else:
+            self._vectors[self._rows[device]] = floats
         self._missing.remove(device)
         self.accepted.append(device)
 
@@ -111,7 +118,7 @@ class Replies:
         return ReplyCount(len(self.accepted), len(self.rejected), len(self.excluded), faulty)
 
     def take_vectors(self) -> NDArray[Any]:
-        """Remove the accepted vectors, in the order of ids; shape (n, width)."""
+        """Remove the accepted vectors, in the order of ids; shape (n, width or `columns`)."""
         vectors, self._vectors = self._vectors, None
         assert vectors is not None
         if len(self.accepted) < len(vectors):  # in place: a copy would double the memory

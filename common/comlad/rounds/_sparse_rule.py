@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, SparseAggregator
+from comlad.aggregation import Context, PreAggregator, SparseAggregator
 
 # Vectors are aggregated in blocks of coordinates, which have about so many values, or a sixteenth
 # of the model's if that is more: temporaries stay small beside the model.
@@ -46,6 +46,14 @@ def aggregate_sparse(
         )
         aggregates.append(aggregate)
     return aggregates[0] if len(aggregates) == 1 else np.concatenate(aggregates)
+
+
+def clipped(
+    clipping: PreAggregator, vectors: Sequence[SparseVector], context: Context, dtype: np.dtype[Any]
+) -> list[SparseVector]:
+    """The vectors after a pre-aggregation that needs only their norms, which zeros leave alone."""
+    rows = clipping(np.stack([vector.values for vector in vectors], dtype=dtype), context)
+    return [SparseVector(vector.indices, row) for vector, row in zip(vectors, rows, strict=True)]
 
 
 def sparse_squared_distances(

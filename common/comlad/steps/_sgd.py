@@ -39,11 +39,16 @@ class Sgd(ScheduledStep):
         require(not self.nesterov or momentum > 0, "nesterov", self.nesterov, requirement)
         require(0 <= weight_decay < np.inf, "weight_decay", weight_decay, "must be from 0 up")
 
+    @property
+    def is_plain(self) -> bool:
+        """True if the model changes only where the aggregate is not zero."""
+        return not self.momentum and not self.weight_decay
+
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState
     ) -> tuple[Vector, StepState]:
         rate, momentum = self.rate(round), self.momentum
-        if not momentum and not self.weight_decay:
+        if self.is_plain:
             step = rate * aggregate
             return np.subtract(model, step, out=step), {}
         new_model = np.empty_like(model)

@@ -14,6 +14,7 @@ from comlad.compression import (
     Compressor,
     RandomSparsification,
     TopK,
+    Turns,
     chain_compressors,
     chain_stages,
 )
@@ -276,7 +277,7 @@ def _with_kept_count(stage: Compressor, width: int) -> Compressor:
 
     Devices in other languages may round a fraction differently, or take 1.0 (all) for 1.
     """
-    if isinstance(stage, RandomSparsification | TopK):
+    if isinstance(stage, RandomSparsification | TopK | Turns):
         return replace(stage, keep=stage.kept_count(width))
     return stage
 

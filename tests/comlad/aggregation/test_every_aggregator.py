@@ -15,6 +15,7 @@ from comlad.errors import ConfigError
 # n and f for which a rule does not work, and what the error begins with.
 IMPOSSIBLE: list[tuple[dict[str, Any], int, int, str]] = [
     ({"kind": "mean"}, 0, 0, "n = 0: "),
+    ({"kind": "mean-of-senders"}, 0, 0, "n = 0: "),
     ({"kind": "trimmed-mean"}, 4, 2, "f = 2: drops 2 at each end and leaves none of 4"),
     ({"kind": "trimmed-mean", "trim": 3}, 6, 0, "trim = 3: drops 3 at each end"),
     ({"kind": "trimmed-mean", "trim": 0.25}, 0, 0, "trim = 0.25: "),

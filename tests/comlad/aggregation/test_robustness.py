@@ -23,7 +23,7 @@ from comlad.aggregation import (
 from comlad.errors import ConfigError
 
 # Rules without any robustness.
-UNDEFENDED = {"mean"}
+UNDEFENDED = {"mean", "mean-of-senders"}
 # How far f Byzantine vectors may move a robust rule; honest ones are about 5 from their mean.
 MOST_MOVED = 50.0
 

@@ -10,7 +10,7 @@ from hypothesis.extra import numpy as arrays
 from numpy.typing import NDArray
 from samples import context, fresh_rng, name_of, repeatable
 
-from comlad.aggregation import AGGREGATORS, SparseAggregator
+from comlad.aggregation import AGGREGATORS, Context, MeanOfSenders, SparseAggregator
 
 RULES: list[dict[str, Any]] = [
     {"kind": "mean"},
@@ -140,3 +140,15 @@ def test_trims_values_of_both_signs() -> None:
         )
 
     assert [trimmed(b) * (7 - 2 * b) for b in range(4)] == pytest.approx([4, 2, 0, 0])
+
+
+def test_mean_of_senders_leaves_out_zeros() -> None:
+    vectors = np.array([[2.0, 0, 0], [6, 3, 0], [0, 0, 0]])
+    weighted = Context(0, np.random.default_rng(0), weights=np.array([1, 3, 3, 9]))
+
+    sparse = MeanOfSenders().aggregate_sparse(
+        np.array([0, 0, 1, 1]), np.array([2.0, 6, 3, 0]), 13, 3, weighted
+    )
+
+    assert MeanOfSenders()(vectors, context(0)).tolist() == [4, 3, 0]
+    assert sparse.tolist() == [5, 3, 0]

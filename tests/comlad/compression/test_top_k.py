@@ -6,7 +6,7 @@ from samples import dense, draws, fresh_rng, kept_indices, repeatable
 
 from comlad.compression import TopK
 from comlad.compression._top_k import smallest_indices
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, MessageError
 
 
 def test_keeps_the_largest_magnitudes() -> None:
@@ -91,3 +91,31 @@ def test_smallest_indices_agree_with_a_stable_sort(
     indices = smallest_indices(np.array(numbers), count)
 
     assert indices.tolist() == sorted(sorted(range(len(numbers)), key=numbers.__getitem__)[:count])
+
+
+@pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (70_001, 4096)])
+def test_keeps_the_largest_of_each_chunk_and_the_first_of_equal_ones(
+    length: int, chunk: int
+) -> None:
+    vector, count = np.random.default_rng(0).integers(-9, 10, length).astype(float), length // 3
+
+    kept = TopK(count, chunk=chunk).compress(vector, draws()).indices
+
+    expected: list[int] = []
+    for start in range(0, length, chunk):
+        end = min(start + chunk, length)
+        order = np.argsort(-np.abs(vector[start:end]), kind="stable")
+        expected += sorted(start + order[: count * end // length - count * start // length])
+    assert np.array_equal(np.asarray(kept), expected)
+
+
+def test_rejects_more_than_the_share_of_a_chunk() -> None:
+    crowded = TopK(2).compress(np.arange(8.0), draws())
+
+    with pytest.raises(MessageError, match="0 indices in chunk 0: must be 1"):
+        TopK(2, chunk=4).read(crowded.value_bytes, crowded.index_bytes, 8, None)
+
+
+def test_refuses_chunks_that_would_never_be_sent() -> None:
+    with pytest.raises(ConfigError, match="keep = 2: must be at least one coordinate for each"):
+        TopK(2, chunk=4).check(12)

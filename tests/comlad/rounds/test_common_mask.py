@@ -1,5 +1,6 @@
 """A sparsification mask that all devices share."""
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 from samples import close_with, config_error, dense, draws, first_plan, payloads_for, small, tables
 
 from comlad.rounds import initial_state
+from comlad.session import simulate
 
 COMMON: dict[str, Any] = {
     "kind": "random-sparsification",
@@ -77,3 +79,35 @@ def test_must_keep_both_parts_of_a_complex_number(
     assert message.startswith(
         f"[compressor] parts = {parts}: {requirement}of a complex number both "
     )
+
+
+TURNS = [{"kind": "turns", "keep": 0.08}, {"kind": "chunk-quantization"}]
+TOP_K = [{"kind": "top-k", "keep": 0.08, "chunk": 64}, {"kind": "chunk-quantization"}]
+MIXED = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}
+
+
+@pytest.mark.parametrize("momentum", [0, 0.5])
+@pytest.mark.parametrize(
+    ("compressor", "rule"),
+    [(TURNS, MIXED), (TURNS, {"kind": "geometric-median"}), (TOP_K, CLIPPED)],
+)
+def test_rule_on_the_sent_values_gives_the_model_of_the_whole_matrix(
+    compressor: Any, rule: Any, momentum: float
+) -> None:
+    lean = small(
+        f"step.momentum={momentum}",
+        problem={"kind": "quadratic", "dimension": 300},
+        estimator={"kind": "ef14"},
+        compressor=compressor,
+        aggregator=rule,
+    )
+    whole = replace(lean)
+    vars(whole).update(aggregates_mask=False, sparse_rule=None)
+
+    (*_, (state, _)), (*_, (expected, _)) = simulate(lean), simulate(whole)
+
+    assert lean.aggregates_mask or lean.sparse_rule is not None
+    assert state.model.any()
+    assert state.model == pytest.approx(expected.model, rel=1e-5)
+    assert state.last_accepted == dict.fromkeys(range(5), (3, 0))

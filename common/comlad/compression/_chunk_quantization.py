@@ -1,0 +1,211 @@
+"""Quantization to a few bits, with scales for each chunk of the vector."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._protocol import Draws, Preserved
+from comlad.config import require
+from comlad.errors import MessageError
+
+_Floats = NDArray[np.float32]
+_Bytes = NDArray[np.uint8]
+
+# Values that are worked on at a time, so that temporaries stay in the processor's cache.
+_BLOCK = 2**16
+_INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger codes
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkQuantization:
+    """Quantization to 1, 2, 4 or 8 bits by chunks, without random draws (as in arXiv 2508.15706).
+
+    A value becomes ±(a + j s), with j from 0 to J = 2^(`values` − 1) − 1. Each chunk of c values
+    has its own a and s:
+
+    - 1 bit: a is the mean magnitude, as in scaled-sign;
+    - 2 bits: a and a + s are the means of the magnitudes below and above their root mean square;
+    - 4 and 8 bits: a and a + J s are the smallest and the largest magnitude, and j is the nearest.
+
+    Biased, for methods with error feedback. α = 1/c with 1 and 2 bits, else 1/(1 + (c − 1)/(2J)²),
+    less 2 % for the rounding of a and s. Normally distributed values lose far less: 36 %, 12 %,
+    1.6 % and 0.005 % of ‖g‖².
+
+    a and s are sent as bfloat16, since float16 would turn updates below 3e-8 into zeros. α holds
+    for chunks whose largest magnitude is from 1e-33 to 1e33.
+
+    Args:
+        values: The bits of a value: 1, 2, 4 or 8.
+        chunk: c, a multiple of 8 up to 65 536. Its scales take 32 bits, or 16 with `values` = 1.
+    """
+
+    values: int = 2
+    chunk: int = 256
+
+    def __post_init__(self) -> None:
+        require(self.values in (1, 2, 4, 8), "values", self.values, "must be 1, 2, 4 or 8 bits")
+        is_valid = 0 < self.chunk <= _BLOCK and self.chunk % 8 == 0
+        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8, from 8 to {_BLOCK}")
+
+    @property
+    def preserves(self) -> Preserved:
+        return "equality"
+
+    def check(self, dimension: int) -> None:
+        """Accept every length."""
+
+    @np.errstate(all="ignore")  # the server rejects scales that are not finite
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        data = np.empty(self.max_bytes(len(vector)), np.uint8)
+        for chunks, scales, packed in self._blocks(vector, data):
+            floats = chunks.astype(np.float32, copy=False)
+            codes = (floats < 0).view(np.uint8)
+            if self.values == 1:
+                _write_scale(np.einsum("ij->i", np.abs(floats)) / floats.shape[1], scales[:, 0])
+            else:
+                codes *= np.uint8(self._top + 1)
+                codes |= self._levels(np.abs(floats), scales)
+            packed[:] = _pack(codes.reshape(-1), self.values)
+        return Payload(self._decode(data, len(vector)), data.tobytes())
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_sizes(values, indices, self.max_bytes(dimension))
+        data = np.frombuffer(values, np.uint8)
+        largest = data[: self._scale_bytes(dimension)].view("<u2").max(keepdims=True, initial=0)
+        if largest[0] >= _INFINITY:
+            scale = _as_floats(largest)[0]
+            requirement = "must have no sign" if np.isfinite(scale) else "must be finite"
+            raise MessageError(f"{scale} as a scale: {requirement}")
+        if (used := dimension * self.values % 8) and data[-1] >> used:
+            raise MessageError("unused bits in the last byte: must be 0")
+        return Payload(self._decode(data, dimension), values)
+
+    def max_bytes(self, dimension: int) -> int:
+        return self._scale_bytes(dimension) + -(-dimension * self.values // 8)
+
+    def delta(self, dimension: int) -> float | None:
+        return None
+
+    def alpha(self, dimension: int) -> float:
+        others = min(self.chunk, dimension) - 1
+        return 0.98 / (1 + (others if self.values <= 2 else others / (2 * self._top) ** 2))
+
+    def bits(self, dimension: int) -> float:
+        return 8 * self._scale_bytes(dimension) + dimension * self.values
+
+    def scales(self, values: Buffer, dimension: int) -> _Floats:
+        """A and s in the bytes of a valid payload, a row for each chunk; with 1 bit only a."""
+        codes = np.frombuffer(values, "<u2", self._scale_bytes(dimension) // 2)
+        return _as_floats(codes).reshape(-(-dimension // self.chunk), -1)
+
+    @property
+    def _top(self) -> int:
+        """J."""
+        return (1 << self.values - 1) - 1
+
+    def _scale_bytes(self, dimension: int) -> int:
+        return -(-dimension // self.chunk) * (2 if self.values == 1 else 4)
+
+    def _blocks(
+        self, vector: NDArray[Any], data: _Bytes
+    ) -> Iterator[tuple[NDArray[Any], NDArray[np.uint16], _Bytes]]:
+        """Views of some chunks at a time, as rows, and of their scales and codes in the bytes."""
+        codes = data[self._scale_bytes(len(vector)) :]
+        for start, chunks in chunk_rows(vector, self.chunk):
+            end = start + chunks.size
+            scales = data[self._scale_bytes(start) : self._scale_bytes(end)].view("<u2")
+            packed = codes[start * self.values // 8 : -(-end * self.values // 8)]
+            yield chunks, scales.reshape(len(chunks), -1), packed
+
+    def _levels(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
+        """Write a and s of each row into `scales`, and return j. Overwrites the magnitudes."""
+        if self.values == 2:
+            is_large, low, high = _two_means(magnitudes)
+            _write_scale(high - _write_scale(low, scales[:, 0]), scales[:, 1])
+            return is_large.view(np.uint8)
+        low = _write_scale(magnitudes.min(axis=1), scales[:, 0])
+        step = _write_scale((magnitudes.max(axis=1) - low) / self._top, scales[:, 1])
+        magnitudes -= low[:, None]
+        magnitudes /= np.where(step > 0, step, np.float32(1))[:, None]
+        levels: _Floats = np.rint(magnitudes, out=magnitudes).clip(0, self._top, out=magnitudes)
+        return levels.astype(np.uint8)
+
+    @np.errstate(all="ignore")  # the server rejects values that are not finite
+    def _decode(self, data: _Bytes, dimension: int) -> _Floats:
+        """±a ± j s. Both products are exact, so that a fused multiply-add gives the same bits."""
+        vector, (signs, levels) = np.empty(dimension, np.float32), _tables(self.values)
+        for chunks, scales, packed in self._blocks(vector, data):
+            floats, rows = _as_floats(scales), packed.astype(np.intp)
+            np.multiply(_look_up(signs, rows, chunks), floats[:, :1], out=chunks)
+            if self.values > 1:
+                steps = _look_up(levels, rows, chunks)
+                steps *= floats[:, 1:]
+                chunks += steps  # noqa: PLW2901
+        return vector
+
+
+def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
+    """Some chunks at a time as rows, after their first index. A shorter last chunk comes alone."""
+    whole, step = len(vector) - len(vector) % chunk, max(_BLOCK // chunk, 1) * chunk
+    for start in range(0, whole, step):
+        yield start, vector[start : min(start + step, whole)].reshape(-1, chunk)
+    if whole < len(vector):
+        yield whole, vector[None, whole:]
+
+
+def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:
+    """The magnitudes above their row's root mean square, the mean of the others, and their own."""
+    # einsum adds short rows three times as fast as sum.
+    length = magnitudes.shape[1]
+    limit = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
+    if (extreme := (limit < 1e-18) | (limit == np.inf)).any():  # squares are beyond float32
+        limit[extreme] = np.sqrt(np.square(magnitudes[extreme], dtype=np.float64).mean(axis=1))
+    is_large = magnitudes > limit[:, None]
+    large = is_large.astype(np.float32)
+    count = np.einsum("ij->i", large)
+    high = np.einsum("ij,ij->i", large, magnitudes) / np.maximum(count, 1)
+    small = np.subtract(1, large, out=large)
+    low = np.einsum("ij,ij->i", small, magnitudes) / np.maximum(length - count, 1)
+    return is_large, low, np.maximum(low, high)
+
+
+def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
+    """Write numbers as bfloat16, rounded towards zero; returns them so."""
+    out[:] = scale.view(np.uint32) >> 16
+    return _as_floats(out)
+
+
+def _as_floats(scales: NDArray[np.uint16]) -> _Floats:
+    return (scales.astype(np.uint32) << 16).view(np.float32)
+
+
+def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
+    """The bytes of `pack_codes` as numbers, in a tenth of its time."""
+    if width == 1:
+        return np.packbits(codes, bitorder="little")
+    count = 8 // width
+    if len(codes) % count:
+        codes = np.append(codes, np.zeros(-len(codes) % count, np.uint8))
+    # One product moves all codes of a word, a byte each, side by side into its highest byte.
+    factor = sum(1 << 8 * (count - 1 - place) + width * place for place in range(count))
+    words: NDArray[Any] = codes.view(f"<u{count}") * factor
+    words >>= 8 * (count - 1)
+    return words
+
+
+@cache
+def _tables(width: int) -> tuple[_Floats, _Floats]:
+    """±1 and ±j of the codes in each byte, both of shape (256, 8 / width)."""
+    codes = np.arange(256)[:, None] >> np.arange(0, 8, width) & (1 << width) - 1
+    is_negative, levels = np.divmod(codes, 1 << width - 1)
+    signs = (1 - 2 * is_negative).astype(np.float32)
+    return signs, signs * levels.astype(np.float32)
+
+
+def _look_up(table: _Floats, rows: NDArray[np.intp], like: _Floats) -> _Floats:
+    return table.take(rows, axis=0, mode="wrap").reshape(-1)[: like.size].reshape(like.shape)

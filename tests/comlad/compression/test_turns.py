@@ -1,0 +1,37 @@
+"""The common mask in which coordinates take turns."""
+
+from math import ceil
+
+import numpy as np
+import pytest
+from samples import small
+
+from comlad.compression import Turns
+from comlad.rng import keyed_numbers
+from comlad.session import simulate
+
+
+@pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])
+def test_every_coordinate_has_its_turn(length: int, count: int) -> None:
+    turns = Turns(count)
+
+    masks = [turns.mask(length, turns.mask_key(1, 5 + t)) for t in range(ceil(length / count))]
+
+    assert all(len(mask) == count and (np.diff(mask) > 0).all() for mask in masks)
+    assert np.array_equal(np.unique(masks), np.arange(length))
+
+
+def test_keeps_the_coordinates_that_the_protocol_defines() -> None:
+    numbers = keyed_numbers(bytes(range(12)) + bytes(4), 4).tolist()
+    h = [half for m in numbers for half in (m % 2**32, m >> 32)]
+    c = [j * 100 // 7 for j in range(8)]
+
+    mask = Turns(7).mask(100, bytes(range(12)) + bytes([9, 0, 0, 0]))
+
+    assert mask.tolist() == [c[j] + (h[j] // 2 + 9) % (c[j + 1] - c[j]) for j in range(7)]
+
+
+def test_a_run_changes_other_coordinates_in_each_round() -> None:
+    prepared = small(compressor={"kind": "turns", "keep": 2}, estimator={"kind": "ef14"})
+
+    assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]
