@@ -1,17 +1,119 @@
-"""Settings of the garbage collector, and of glibc's malloc for freed arrays, where it is used."""
+"""Memory for large messages, and settings of the garbage collector and of glibc's malloc."""
 
 import atexit
 import ctypes
 import gc
+import logging
+import mmap
+import os
+import weakref
 from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any
 
-__all__ = ["keep_freed_memory", "keep_memory_for", "return_freed_memory", "skip_collection_at_exit"]
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
 
-# The number of coordinates from which freed arrays take much memory.
-_LARGE = 2**17
+__all__ = [
+    "keep_freed_memory",
+    "recycled",
+    "release",
+    "reserve",
+    "skip_collection_at_exit",
+    "spool_to",
+    "spooled",
+]
+
+logger = logging.getLogger(__name__)
 
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
+
+# The largest block that malloc can keep for later. `recycled` keeps larger ones, by their size.
+_MAX_KEPT_BYTES = 2**25
+_unused: dict[int, list[NDArray[np.uint8]]] = {}
+
+# Smaller buffers are not worth a file.
+_MIN_SPOOLED_BYTES = 2**22
+_spool: Path | None = None
+
+
+def spool_to(directory: Path | None) -> None:
+    """Keep the large buffers of this process in nameless files of a directory; None: in memory.
+
+    Raises:
+        OSError: No file can be made there.
+    """
+    global _spool  # noqa: PLW0603 (a setting of the process, like those of malloc)
+    if directory is not None:
+        _mapped_file(directory, 1).close()
+    _spool = directory
+
+
+def reserve(size: int) -> memoryview:
+    """A buffer for a message, not cleared. A large one takes memory only as it is written."""
+    if _spool is not None and size >= _MIN_SPOOLED_BYTES:
+        try:
+            return memoryview(_mapped_file(_spool, size))
+        except OSError as error:  # a device must not be rejected for the server's full disk
+            logger.warning("%d bytes stay in memory: %s: %s", size, _spool, error.strerror)
+    return recycled(size, np.uint8).data
+
+
+def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
+    """An empty vector; a large one takes the memory of an earlier one of which no view is left.
+
+    The system clears new memory, which takes longer than to copy a message into it.
+    """
+    size = length * np.dtype(dtype).itemsize
+    if size < _MAX_KEPT_BYTES:
+        return np.empty(length, dtype)
+    try:
+        block = _unused[size].pop()
+    except LookupError:
+        _unused.clear()  # so that blocks of other sizes do not pile up
+        block = np.empty(size, np.uint8)
+    # Through a memoryview, or numpy would let views refer to the block and not to the vector.
+    vector: NDArray[Any] = np.frombuffer(block.data, dtype)
+    weakref.finalize(vector, lambda: _unused.setdefault(size, []).append(block))
+    return vector
+
+
+def spooled(vector: NDArray[Any]) -> NDArray[Any]:
+    """The vector, or after `spool_to` a large one's copy in a file."""
+    if _spool is None or vector.nbytes < _MIN_SPOOLED_BYTES:
+        return vector
+    if _file_of(vector) is None:
+        copy = np.frombuffer(reserve(vector.nbytes), vector.dtype)
+        for start in range(0, len(vector), _MIN_SPOOLED_BYTES):
+            part = slice(start, start + _MIN_SPOOLED_BYTES)
+            copy[part] = vector[part]
+            release(copy)
+        return copy
+    release(vector)
+    return vector
+
+
+def release(view: NDArray[Any] | memoryview) -> None:
+    """Leave the pages of a view's file, if it has one, to the system; its contents stay."""
+    if _spool is not None and (file := _file_of(view)) is not None:
+        file.madvise(mmap.MADV_DONTNEED)
+
+
+def _file_of(view: object) -> mmap.mmap | None:
+    while isinstance(view, np.ndarray | memoryview):
+        view = view.base if isinstance(view, np.ndarray) else view.obj
+    return view if isinstance(view, mmap.mmap) else None
+
+
+def _mapped_file(directory: Path, size: int) -> mmap.mmap:
+    if not hasattr(os, "posix_fallocate"):
+        raise OSError("needs Linux")
+    with TemporaryFile(dir=directory) as file:
+        # Otherwise a write to the mapping on a full disk would kill the process.
+        os.posix_fallocate(file.fileno(), 0, size)
+        return mmap.mmap(file.fileno(), size)
 
 
 def skip_collection_at_exit() -> None:
@@ -25,30 +127,9 @@ def keep_freed_memory() -> None:
     Otherwise the system provides and clears the memory of every message and vector again: with 13
     dense vectors of 431,080 float32, that takes two thirds of the server's time in a round.
     """
-    _set(_MMAP_THRESHOLD, 2**25)  # the largest that is allowed
+    _set(_MMAP_THRESHOLD, _MAX_KEPT_BYTES)
     _set(_TRIM_THRESHOLD, 2**30)
     _set(_TOP_PAD, 2**26)
-
-
-def keep_memory_for(dimension: int, reply_bytes: int) -> bool:
-    """Keep freed arrays unless the model is large and replies are compressed; whether it does.
-
-    Beside such replies, freed vectors would take much memory.
-    """
-    if keeps := dimension < _LARGE or reply_bytes >= 4 * dimension:
-        keep_freed_memory()
-    return keeps
-
-
-def return_freed_memory(payload_bytes: int) -> None:
-    """Return freed arrays to the system at once, from about the size of a reply's values.
-
-    Otherwise glibc keeps those of up to 32 MiB: with 100 sparse vectors and Q = 10^6, four times
-    the size of the model. Smaller ones, such as the chunks of a broadcast, are used again: the
-    system would clear their memory each time.
-    """
-    _set(_MMAP_THRESHOLD, min(max(payload_bytes * 2 // 3, 2**15), 2**19))
-    _set(_TRIM_THRESHOLD, 2**22)
 
 
 def _set(parameter: int, value: int) -> None:

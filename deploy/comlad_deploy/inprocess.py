@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
-from comlad.memory import keep_memory_for
+from comlad.memory import keep_freed_memory
 from comlad.prediction import describe_model
 from comlad.runs import Attendance
 from comlad.session import Simulation
@@ -47,8 +47,7 @@ def run_inprocess(
         ConfigError: The attack is a separate program.
         RoundError: The run diverged, or a round had too few replies. The results are written.
     """
-    reply_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
-    keep_memory_for(prepared.width, reply_bytes)
+    keep_freed_memory()
     # The number of BLAS threads changes the last bits of products.
     with threadpool_limits(1):
         simulation = Simulation(

@@ -25,7 +25,7 @@ from comlad.devices import (
 from comlad.errors import MessageError, Status
 from comlad.experiment import needs_commitments
 from comlad.grpc_settings import KEEPALIVE_S
-from comlad.memory import keep_memory_for
+from comlad.memory import keep_freed_memory
 from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb
@@ -185,8 +185,7 @@ class Client:
             self._committed = CommittedStates() if commits else None
         self.devices, self._token = welcome.devices, welcome.token
         threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
-        reply_bytes = welcome.compressor.max_bytes(welcome.dimension)
-        keep_memory_for(welcome.dimension, reply_bytes)
+        keep_freed_memory()
         if self._own_data is None:
             self._own_data = OwnData(welcome, self.data, self.attack, reports=self.reports)
         arrays = self._own_data.arrays or await self._fetch_dataset(channel, welcome)

@@ -12,7 +12,6 @@ from uvloop import new_event_loop
 from comlad.config import add_change_options
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
-    Prepared,
     describe_participants,
     prepare,
     read_experiment_file,
@@ -20,7 +19,7 @@ from comlad.experiment import (
 )
 from comlad.grpc_settings import add_keepalive_option, configure_grpc
 from comlad.logs import add_log_options, report_error, start_logging
-from comlad.memory import keep_memory_for, return_freed_memory, skip_collection_at_exit
+from comlad.memory import keep_freed_memory, skip_collection_at_exit, spool_to
 
 __all__ = ["main"]
 
@@ -69,7 +68,7 @@ def main(arguments: list[str] | None = None) -> None:
         if participants := describe_participants(experiment.devices):
             logger.info("devices: %s", participants)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
-        _set_memory(prepared)
+        _set_memory(options.spool)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run_program(prepared, server_options))
     except KeyboardInterrupt:  # before it listens
@@ -86,12 +85,13 @@ def main(arguments: list[str] | None = None) -> None:
         sys.exit(1)
 
 
-def _set_memory(prepared: Prepared) -> None:
-    """Choose between time and memory for freed arrays."""
-    dimension = prepared.objective.dimension
-    payload_bytes = prepared.experiment.compressor.max_bytes(prepared.width)
-    if not keep_memory_for(dimension, payload_bytes):
-        return_freed_memory(payload_bytes)
+def _set_memory(spool: Path | None) -> None:
+    """Choose between time and memory for large replies and for freed arrays."""
+    try:
+        spool_to(spool)
+    except OSError as error:
+        raise ConfigError(f"--spool {spool}: cannot write there ({error})") from error
+    keep_freed_memory()
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -144,6 +144,13 @@ def _parser() -> argparse.ArgumentParser:
         default=50,
         metavar="K",
         help="rounds between two checkpoints; 0: none (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--spool",
+        type=Path,
+        metavar="DIR",
+        help="keep replies of more than 4 MiB in temporary files of this directory, if those of a "
+        "round do not fit into memory",
     )
     parser.add_argument(
         "--stay",

@@ -1,8 +1,14 @@
 import platform
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 
+import numpy as np
+import psutil
 import pytest
+
+from comlad.memory import recycled, reserve, spool_to, spooled
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs glibc"
@@ -15,26 +21,48 @@ def run(program: str) -> float:
     return float(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
 
 
-def test_freed_arrays_are_returned_although_small_objects_between_them_stay() -> None:
-    megabytes_kept = """
-import os
-from comlad.memory import return_freed_memory
+def test_memory_is_recycled_only_when_no_view_of_it_is_left() -> None:
+    first = recycled(2**23, np.float32)
+    first[0], address = 7, first.ctypes.data
+    views = [first[1:][1:], np.frombuffer(first[1:].view(np.uint8).data[4:].toreadonly(), "<f4")]
+    del first
 
-def megabytes():
-    with open("/proc/self/statm") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+    others = []
+    while views:
+        others.append(recycled(2**23, np.float32))
+        views.pop()
 
-return_freed_memory(40_000)
-before = megabytes()
-vectors, others = [], []
-for _ in range(1000):
-    vectors.append(bytearray(b"x") * 40_000)
-    others.append(bytearray(b"x") * 1000)
-del vectors
-print(megabytes() - before)
-"""
+    assert address not in [other.ctypes.data for other in others]
+    assert recycled(2**23, np.float32)[0] == 7
 
-    assert run(megabytes_kept) < 15
+
+@pytest.fixture
+def spool(tmp_path: Path) -> Iterator[Path]:
+    spool_to(tmp_path)
+    yield tmp_path
+    spool_to(None)
+
+
+def test_a_spooled_vector_takes_no_memory_and_leaves_no_file(spool: Path) -> None:
+    vector = np.arange(5e6)
+    before = psutil.Process().memory_info().rss
+
+    copy = spooled(vector)
+
+    assert psutil.Process().memory_info().rss - before < vector.nbytes / 2
+    assert not np.shares_memory(copy, vector)
+    assert (copy == vector).all()
+    assert spooled(copy) is copy
+    assert not list(spool.iterdir())
+
+
+def test_a_buffer_stays_in_memory_if_its_file_fails(
+    spool: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    spool.rmdir()
+
+    assert len(reserve(2**22)) == 2**22
+    assert "stay in memory" in caplog.text
 
 
 def test_freed_arrays_are_kept_for_the_next_round_in_every_thread() -> None:

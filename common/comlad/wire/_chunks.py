@@ -3,6 +3,7 @@
 from collections import Counter
 
 from comlad.errors import MessageError, Status
+from comlad.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
 
 # Limits the work that a malicious peer can cause with short chunks.
@@ -16,23 +17,23 @@ class Assembly:
 
     Args:
         plan_id: The plan of its Round or Reply.
-        max_bytes: The largest valid message.
+        max_bytes: The largest valid message, for which addresses are reserved: by the experiment,
+            never by a claim of the peer.
         aligned: The offset in the message of numbers of 8 bytes, to be aligned in memory.
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:
         self.plan_id = plan_id
         self._max_bytes = max_bytes
-        self._padding = -aligned % 8
-        self._data = bytearray(self._padding)
+        self._data, self._size = reserve(max_bytes + 8)[-aligned % 8 :], 0
 
-    def add(self, chunk: pb.Chunk) -> bytearray | None:
+    def add(self, chunk: pb.Chunk) -> memoryview | None:
         """Add the next chunk; returns the message after the last one.
 
         Raises:
             MessageError: It is not the next chunk, too short or too long. The message is lost.
         """
-        data, is_last, offset = chunk.data, chunk.last, len(self._data) - self._padding
+        data, is_last, offset = chunk.data, chunk.last, self._size
         if chunk.plan_id != self.plan_id:
             raise MessageError(f"a chunk of plan {chunk.plan_id}: must be of {self.plan_id}")
         if chunk.offset != offset:
@@ -44,11 +45,10 @@ class Assembly:
                 f"chunks of {offset + len(data)} bytes: must be at most {self._max_bytes} in all",
                 Status.RESOURCE_EXHAUSTED,
             )
-        self._data += data
-        if not is_last:
-            return None
-        del self._data[: self._padding]  # without moving the rest
-        return self._data
+        self._size += len(data)
+        self._data[offset : self._size] = data
+        release(self._data)
+        return self._data[: self._size].toreadonly() if is_last else None
 
 
 class Download:
@@ -63,7 +63,7 @@ class Download:
         self._max_bytes, self._aligned = max_bytes, aligned
         self._assembly: Assembly | None = None
 
-    def add(self, chunk: pb.Chunk) -> bytearray | None:
+    def add(self, chunk: pb.Chunk) -> memoryview | None:
         """Add the next chunk; returns the message after the last one.
 
         The first chunk of another message replaces an incomplete one, which the server broke off.
@@ -98,7 +98,7 @@ class Uploads:
         self._assemblies: dict[_Stream, Assembly] = {}
         self._failed: set[_Stream] = set()
 
-    def add(self, stream: _Stream, chunk: pb.Chunk, max_bytes: int) -> bytearray | None:
+    def add(self, stream: _Stream, chunk: pb.Chunk, max_bytes: int) -> memoryview | None:
         """Add a stream's next chunk; returns the message after the last one.
 
         The chunks after a rejected one are dropped without an error: a device that is late, or

@@ -53,10 +53,10 @@ def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
         raise MessageError("bytes that are not a TrainRequest") from error
 
 
-def parse_response(data: bytes | bytearray) -> pb.TrainResponse:
+def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
     """Parse a message of the server; raises MessageError if it is malformed."""
     try:
-        return pb.TrainResponse.FromString(data)  # type: ignore[arg-type]  # a bytearray, too
+        return pb.TrainResponse.FromString(data)  # type: ignore[arg-type]  # a view, too
     except DecodeError as error:
         raise MessageError("bytes that are not a TrainResponse") from error
 

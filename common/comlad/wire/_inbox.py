@@ -17,13 +17,18 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import StrayError, Uploads
 from comlad.wire._control import encode_rejection, parse_request
 from comlad.wire._pieces import split_message, total_size
-from comlad.wire._uplink import encode_reply, part_size, plan_bound
+from comlad.wire._uplink import encode_reply, part_size, plan_bound, view_reply
 
 logger = logging.getLogger(__name__)
 
 # The gRPC stream of a device process, given as the ids of its devices. The position of a device
 # there is its slot.
 _Stream = tuple[int, ...]
+# A Reply, and the slot, values and indices of each part.
+_Parsed = tuple[pb.Reply, list[tuple[int, Buffer, bytes]]]
+
+# From so many bytes for each device, to find its values takes less time than to copy them.
+_LONG_BYTES = 2**17
 
 
 class Inbox:
@@ -45,9 +50,9 @@ class Inbox:
         """Receive a message of a stream; returns the serialised Rejections to send back."""
         sizes: list[MessagePart] = []
         try:
-            if (reply := self._parse(stream, data)) is None:
+            if (parsed := self._parse(stream, data)) is None:
                 return []
-            parts = [(part.slot, part.values, part.indices) for part in reply.parts]
+            reply, parts = parsed
             sizes = [
                 part_size(slot, len(values), len(indices))
                 for slot, values, indices in parts
@@ -58,7 +63,7 @@ class Inbox:
             return [self._reject(stream, None, error)]
         finally:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
-        del reply  # `parts` are copies; of a large model, both would take much memory
+        del reply, parsed  # of a large model, copies in `parts` and these would take much memory
         rejected = []
         for slot, values, indices in parts:
             try:
@@ -70,11 +75,17 @@ class Inbox:
                 rejected.append(self._reject(stream, slot, error))
         return rejected
 
-    def _parse(self, stream: _Stream, data: bytes) -> pb.Reply | None:
+    def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
         bound = plan_bound(self.replies, stream)
+        is_long = _LONG_BYTES * len(stream) <= len(data) <= bound
+        # A view keeps its whole message in memory, which a stream may cause once in a round.
+        may_view = is_long and not self.replies.any_replied(stream)
+        if may_view and (viewed := view_reply(data, len(stream))) is not None:
+            pairs = zip(viewed[0].parts, viewed[1], strict=True)
+            return viewed[0], [(part.slot, values, part.indices) for part, values in pairs]
         request = parse_request(data, bound)
-        if request.HasField("chunk"):
+        if request.HasField("chunk") and not is_joined:
             chunk = request.chunk
             is_first = chunk.plan_id == self._plan.plan_id and not chunk.offset
             if is_first and self.replies.all_replied(stream):  # before it takes memory
@@ -82,7 +93,7 @@ class Inbox:
                 raise self.replies.not_expected(stream[0])
             if (whole := self._uploads.add(stream, chunk, bound)) is None:
                 return None
-            request = parse_request(memoryview(whole), bound)
+            return self._parse(stream, whole, is_joined=True)
         if not request.HasField("reply"):
             raise MessageError("a message after Ready: must be a Reply")
         if (count := len(request.reply.parts)) > _max_rejections(stream):
@@ -90,7 +101,8 @@ class Inbox:
             self._rejections[stream] += _max_rejections(stream)
             reason = f"{count} parts: must be one for each of {len(stream)} devices"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
-        return request.reply
+        reply = request.reply
+        return reply, [(part.slot, part.values, part.indices) for part in reply.parts]
 
     def _check_plan(self, reply: pb.Reply) -> None:
         plan = self._plan

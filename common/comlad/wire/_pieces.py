@@ -16,12 +16,11 @@ from comlad.v1 import training_pb2 as pb
 
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
-# Larger chunks are faster (1.1 instead of 1.4 s a round for ten devices with Q = 10^6), but every
-# stream buffers one or two.
-CHUNK_BYTES = 2**18
+# Larger chunks take less time, but every stream buffers one or two.
+CHUNK_BYTES = 2**20
 
 _Event = type[pb.TrainRequest] | type[pb.TrainResponse]
-_LENGTH_DELIMITED = 2
+_VARINT, _LENGTH_DELIMITED, _FIXED32 = 0, 2, 5  # protobuf's wire types
 _VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the least numbers of 1 to 5 bytes
 
 
@@ -63,6 +62,39 @@ def windows(pieces: Sequence[Buffer], size: int) -> Iterator[bytes]:
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
     """Bytes or a serialised message as a field of another message."""
     return [field_head(number, total_size(pieces)), *pieces]
+
+
+def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, list[memoryview]]:
+    """The other fields of a serialised message, and views of the contents of those of a number.
+
+    Raises:
+        ValueError: It is malformed, or has more than `most` fields, or one of a type or with a
+            number that this protocol does not use. Protobuf is to decide about such a message.
+    """
+    others, found, end = list[memoryview](), list[memoryview](), 0
+    while (start := end) < len(message) and len(others) + len(found) < most:
+        tag = message[start]
+        if tag >= 0x80 or (kind := tag & 7) not in (_VARINT, _LENGTH_DELIMITED, _FIXED32):
+            raise ValueError(f"tag {tag}")
+        size, first = (4, start + 1) if kind == _FIXED32 else _read_varint(message, start + 1)
+        end = first if kind == _VARINT else first + size
+        if tag == number << 3 | _LENGTH_DELIMITED:
+            found.append(message[first:end])
+        else:
+            others.append(message[start:end])
+    if end != len(message):
+        raise ValueError(f"fields of {end} bytes in a message of {len(message)}")
+    return b"".join(others), found
+
+
+def _read_varint(data: memoryview, start: int) -> tuple[int, int]:
+    """The number of at most five bytes at an offset, and the offset after it."""
+    number = 0
+    for position, byte in enumerate(data[start : start + 5]):
+        number |= (byte & 0x7F) << 7 * position
+        if byte < 0x80:
+            return number, start + position + 1
+    raise ValueError(f"no varint at offset {start}")
 
 
 @lru_cache(maxsize=2**12)  # most messages of a round have the same few sizes

@@ -85,15 +85,15 @@ class RoundDecoder:
         found = "no event" if message is None else type(message).__name__
         raise MessageError(f"{found} in the middle of a run")
 
-    def _parse(self, data: bytes | bytearray) -> tuple[object, _Model | None]:
+    def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None]:
         """The event in a TrainResponse, and its model if the message begins with that.
 
         Such a model is not copied if it is aligned. Protobuf would copy it twice.
         """
-        size = len(data)
+        size, heads = len(data), bytes(data[:_HEAD_BYTES])
         for head, dtype in self._model_heads:
-            first = data.find(head, 0, _HEAD_BYTES)
-            if first < 0 or data[:first] != field_head(_ROUND_FIELD, size - first):
+            first = heads.find(head)
+            if first < 0 or heads[:first] != field_head(_ROUND_FIELD, size - first):
                 continue
             start = first + len(head)
             end = start + dtype.itemsize * self._dimension
@@ -104,7 +104,7 @@ class RoundDecoder:
                 model = model.copy()
             model.flags.writeable = False
             try:
-                # A bytearray is possible, too.
+                # A view is possible, too.
                 return pb.Round.FromString(data[end:]), model  # type: ignore[arg-type]
             except DecodeError as error:
                 raise MessageError("bytes that are not a TrainResponse") from error

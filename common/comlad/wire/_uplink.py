@@ -1,14 +1,16 @@
-"""Encode the replies of device processes, and bound their size."""
+"""Encode the replies of device processes, find the values in long ones, and bound their size."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
+
+from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer, Payload
 from comlad.experiment import Prepared
 from comlad.rounds import Assignment, Replies, RoundPlan
 from comlad.runs import MessagePart
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_message
+from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_field, split_message
 
 # An upper bound for tags, lengths, round, plan and slot around a payload.
 _FRAMING = 64
@@ -49,6 +51,27 @@ def encode_reply(
             part += field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices
         pieces += as_field(pb.Reply.PARTS_FIELD_NUMBER, part)
     return as_field(pb.TrainRequest.REPLY_FIELD_NUMBER, pieces)
+
+
+def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | None:
+    """The Reply in a TrainRequest without its values, and a view of those of each part.
+
+    Protobuf would copy them twice. None unless it is a plain Reply of at most so many devices.
+    """
+    if data[:1] != field_head(pb.TrainRequest.REPLY_FIELD_NUMBER, 0)[:1]:
+        return None
+    values: list[Buffer] = []
+    try:
+        _, (body,) = split_field(memoryview(data), pb.TrainRequest.REPLY_FIELD_NUMBER, 1)
+        head, parts = split_field(body, pb.Reply.PARTS_FIELD_NUMBER, devices + 2)
+        reply = pb.Reply.FromString(head)
+        for part in parts:
+            rest, (own,) = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, 3)
+            reply.parts.add().MergeFromString(rest)
+            values.append(own)
+    except (ValueError, DecodeError):
+        return None
+    return reply, values
 
 
 def part_size(slot: int, values: int, indices: int) -> MessagePart:

@@ -29,7 +29,7 @@ from comlad.experiment import (
     run_warnings,
     with_device_data,
 )
-from comlad.memory import keep_memory_for, skip_collection_at_exit
+from comlad.memory import keep_freed_memory, skip_collection_at_exit
 from comlad.session import Simulation
 from comlad_deploy.networks import Network, shaped_network
 from comlad_deploy.processes import process_count
@@ -105,7 +105,7 @@ def compute(job: Job) -> RunResult:
 
 
 def _simulate(prepared: Prepared) -> RunResult:
-    keep_memory_for(prepared.width, prepared.experiment.compressor.max_bytes(prepared.width))
+    keep_freed_memory()
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
         simulation = Simulation(prepared)
         session, evaluations = simulation.session, []

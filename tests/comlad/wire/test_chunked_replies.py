@@ -292,7 +292,7 @@ def test_limits_the_memory_of_an_endless_reply(opened: Opened) -> None:
     finally:
         tracemalloc.stop()
 
-    assert peak < 1.3 * BOUND  # the buffer grows in steps
+    assert peak < BOUND + 3 * CHUNK_BYTES
     assert left < 10_000
 
 

@@ -39,7 +39,7 @@ def chunk_of(message: bytes) -> pb.Chunk:
     return response.chunk
 
 
-def downloaded(messages: list[bytes], bound: int = BOUND) -> bytes | bytearray | None:
+def downloaded(messages: list[bytes], bound: int = BOUND) -> memoryview | None:
     download = Download(bound)
     *first, last = [chunk_of(message) for message in messages]
     assert [download.add(chunk) for chunk in first] == [None] * len(first)

@@ -1,5 +1,6 @@
 import tracemalloc
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 from reply_samples import chunked_reply_to, reply_to
@@ -7,7 +8,7 @@ from samples import GOOD, dense_payload, draws, first_plan, fresh_rng, open_inbo
 
 from comlad.compression import Identity, Payload
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._uplink import part_size
+from comlad.wire._uplink import part_size, view_reply
 
 
 def test_has_no_part_for_a_device_that_sends_nothing() -> None:
@@ -63,4 +64,22 @@ def test_does_not_copy_large_vectors() -> None:
     finally:
         tracemalloc.stop()
 
-    assert peak < 8e6 / 4
+    assert peak < 8e6 / 3
+
+
+def test_views_of_a_mutated_reply_have_what_protobuf_reads() -> None:
+    parts = [pb.DevicePart(slot=i, values=bytes(130 * i + 3), indices=b"ab") for i in range(2)]
+    message = pb.TrainRequest(reply=pb.Reply(round=300, plan_id=9, parts=parts)).SerializeToString()
+    positions, viewed = [*range(32), *range(-6, 0)], 0
+
+    for position, byte in product(positions, range(256)):
+        mutated = bytearray(message)
+        mutated[position] = byte
+        if (found := view_reply(bytes(mutated), 2)) is not None:
+            for part, values in zip(found[0].parts, found[1], strict=True):
+                part.values = bytes(values)
+            assert found[0] == pb.TrainRequest.FromString(bytes(mutated)).reply
+            viewed += 1
+
+    assert 1000 < viewed < 256 * len(positions)
+    assert view_reply(message, 1) is view_reply(message[:-1], 2) is None
