@@ -65,6 +65,7 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "wrong-task"},
     {"kind": "wrong-task", "choose": "next"},
     {"kind": "partial-corruption"},
+    {"kind": "lone"},
     {"kind": "norm-hiding"},
     {"kind": "norm-hiding", "beta": 0.4, "f": 1},
     {"kind": "quantizer-range"},

@@ -23,7 +23,7 @@ import comlad
 from comlad.audit import Case, Verdict, Verifier
 from comlad.devices import describe_build
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS
+from comlad.estimators import ESTIMATORS, DiLoCo
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import rounding_bound
 from comlad.rounds import initial_state
@@ -96,7 +96,8 @@ def audit_unlike_host(
 def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
     variants: list[dict[str, Any]] = [
         {"estimator": {"kind": kind}, "compressor": table}
-        for kind in ESTIMATORS.builtin
+        for kind, estimator in ESTIMATORS.builtin.items()
+        if not issubclass(estimator, DiLoCo)  # their audits refuse unlike hosts
         for table in COMPRESSOR_TABLES
     ]
     variants.append({"local": {"steps": 5}})

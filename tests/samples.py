@@ -15,6 +15,7 @@ from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
 from comlad.devices import device_messages, local_group
 from comlad.errors import ConfigError
+from comlad.estimators import ESTIMATORS, DiLoCo
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.rounds import (
     Outcome,
@@ -104,6 +105,29 @@ def tables(*assignments: str, **changes: Any) -> dict[str, Any]:
 def small(*assignments: str, **changes: Any) -> Prepared:
     """The experiment of `tables`, with its data."""
     return prepare(read_experiment(tables(*assignments, **changes)))
+
+
+def with_estimator(kind: str) -> dict[str, Any]:
+    """The tables that `small` needs for any built-in estimator."""
+    common = {"kind": "random-sparsification", "keep": 4, "index": "common"}
+    changes: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": common}
+    if issubclass(ESTIMATORS.builtin[kind], DiLoCo):
+        optimizer = {"kind": "sgd", "learning_rate": 1e-3, "momentum": 0.5}
+        changes["local"] = {"steps": 2, "optimizer": optimizer}
+        del common["index"]
+    return changes
+
+
+def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
+    """The tables of five honest devices with an optimizer, and Q = 200; arguments as `tables`."""
+    optimizer = {"kind": "sgd", "learning_rate": 0.01, "momentum": 0.5}
+    chosen = dict.fromkeys(["coding", "estimator", "compressor", "aggregator", "attack", "step"])
+    own = {
+        "devices": {"count": 5},
+        "problem": {"kind": "least-squares", "samples": 53, "dimension": 200},
+        "local": {"steps": 3, "optimizer": optimizer},
+    }
+    return tables(*assignments, **chosen | own | changes)
 
 
 def uncompressed(*assignments: str, **changes: Any) -> Prepared:

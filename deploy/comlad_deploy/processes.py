@@ -58,6 +58,7 @@ async def run_processes(
     network: Network | None = None,
     *,
     server_options: Sequence[str] = ("--checkpoint-every", "0"),
+    state: Path | None = None,
 ) -> dict[str, Any]:
     """Run an experiment, and return the contents of summary.json.
 
@@ -70,13 +71,14 @@ async def run_processes(
         watch: Called with the server's events.
         network: One link for each of `process_count` device processes; None: loopback.
         server_options: Options of comlad-server.
+        state: The directory in which devices with an optimizer keep their state; None: none.
 
     Raises:
         ConfigError: The program of `[attack] command` cannot be started.
         ProcessError: The server or a device process failed.
     """
     experiment = prepared.experiment
-    devices = _device_commands(prepared, per_process, directory)
+    devices = _device_commands(prepared, per_process, directory, state)
     cluster = _Cluster(network)
     try:
         # Not in `directory`: a server that refuses to start must leave that unchanged.
@@ -278,11 +280,15 @@ async def _lines(stream: asyncio.StreamReader | None) -> AsyncIterator[str]:
             yield text
 
 
-def _device_commands(prepared: Prepared, per_process: int, directory: Path) -> list[_DeviceCommand]:
+def _device_commands(
+    prepared: Prepared, per_process: int, directory: Path, state: Path | None
+) -> list[_DeviceCommand]:
     experiment = prepared.experiment
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
     options = _code_options(experiment)
+    if experiment.local.optimizer is not None:
+        options += ["--state", str(state or "none")]
     prepared.check_device_data()
     if prepared.device_data:
         options += ["--data", prepared.device_source]

@@ -44,6 +44,8 @@ logger = logging.getLogger(__name__)
 Engine = Literal["processes", "inprocess"]
 
 _PAGE = "127.0.0.1:0"
+# With the checkpoints, which a new run in the same directory removes.
+_DEVICE_STATES = Path("checkpoints", "devices")
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,20 +179,26 @@ def run_prepared(
         has_page: Whether browsers of this machine can show the run; an event has the URL.
     """
     if engine == "processes":
-        arguments = ["--checkpoint-every", "0"]
+        arguments, state = ["--checkpoint-every", "0"], None
         if checkpoint_options is not None:
-            arguments = checkpoint_options.arguments
+            arguments, state = checkpoint_options.arguments, directory / _DEVICE_STATES
         if has_page:
             arguments += ["--page", _PAGE]
 
         def observe(event: dict[str, Any]) -> None:
-            if event["event"] == "resumed":
+            if event["event"] == "resumed" and not (directory / _DEVICE_STATES).exists():
                 _warn_of_lost_states(prepared, event["round"])
             watch(event)
 
         return run_until_signal(
             run_processes(
-                prepared, directory, per_process, observe, network, server_options=arguments
+                prepared,
+                directory,
+                per_process,
+                observe,
+                network,
+                server_options=arguments,
+                state=state,
             )
         )
     local_group(prepared)  # refuses `[attack] command` before anything is written

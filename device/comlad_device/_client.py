@@ -5,6 +5,7 @@ import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Literal
 
 import grpc
 import grpc.aio
@@ -22,7 +23,7 @@ from comlad.devices import (
     StateHistory,
     device_messages,
 )
-from comlad.errors import MessageError, Status
+from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import needs_commitments
 from comlad.grpc_settings import KEEPALIVE_S
 from comlad.memory import keep_freed_memory
@@ -44,6 +45,7 @@ from comlad.wire import (
 from comlad_device._own_data import OwnData
 from comlad_device._reporter import Reporter
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_dataset, fetch_estimator_state
+from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
 from comlad_device.connection import Connector, ServerRefusedError, is_transient
 
 logger = logging.getLogger(__name__)
@@ -73,6 +75,8 @@ class Client:
         data: The devices' own samples, as for `read_device_samples`; None: the server's.
         reports: Whether the devices hold out a part of them, and report loss and accuracy on it.
         keepalive_s: Seconds between pings on an idle connection.
+        state: The directory in which the devices' states outlive this process; None: none. "auto":
+            `default_directory()` until the run is over, if the devices have an optimizer.
     """
 
     server: str
@@ -85,6 +89,9 @@ class Client:
     data: str | None = None
     reports: bool = False
     keepalive_s: float = KEEPALIVE_S
+    state: Path | Literal["auto"] | None = None
+    _files: StateFiles | None = None
+    _has_loaded: bool = False  # or has tried to, in this run
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
     _token: bytes = b""  # of the current stream
     _datasets: dict[bytes, Arrays] = field(default_factory=dict)  # by SHA-256, the latest only
@@ -102,8 +109,17 @@ class Client:
         Raises:
             ServerRefusedError: The server refused the devices, or its messages are invalid.
             NoServerError: The server could not be reached within `give_up_s`.
-            ConfigError: The keys cannot be read.
+            ConfigError: The keys cannot be read, or the directory of the state cannot be used.
         """
+        try:
+            rounds = await self._train_until_over()
+            if self._files is not None and self.state == "auto":
+                self._files.delete()
+            return rounds
+        finally:
+            self._close_files()
+
+    async def _train_until_over(self) -> int:
         connector = Connector(self.server, self.keys, self.give_up_s, self.keepalive_s)
         while True:
             async with connector.connected() as channel:
@@ -181,6 +197,7 @@ class Client:
         if run != self._last_welcome:
             self._last_welcome, self._history = run, StateHistory()
             self._own_data = self._arithmetic = None
+            self._close_files()
             commits = welcome.audited and needs_commitments(welcome.estimator)
             self._committed = CommittedStates() if commits else None
         self.devices, self._token = welcome.devices, welcome.token
@@ -202,9 +219,32 @@ class Client:
             self._last_welcome = replace(run, problem=welcome.problem)
             self._own_data.encode(welcome)
             group = welcome.group(self._own_data.arrays, self.attack, self.secrets)
+        if not self._has_loaded:
+            self._load_history(welcome)
         if self.reports:
             self._reporter = Reporter(welcome, self._own_data.held_out)
         return RoundDecoder(welcome, group.objective.dtype), group
+
+    def _load_history(self, welcome: Welcome) -> None:
+        """Continue from the states that an earlier process has saved for this run."""
+        self._has_loaded, run = True, repr(self._last_welcome)
+        try:
+            if isinstance(self.state, Path):
+                self._files = StateFiles(self.state, run)
+            elif self.state == "auto" and welcome.local.optimizer is not None:
+                self._files = StateFiles(default_directory(), self.server + run)
+        except (OSError, RuntimeError) as error:  # the latter without a home directory
+            if self.state != "auto":
+                raise ConfigError(f"--state {self.state}: cannot be written ({error})") from error
+            warn_of_no_state(error)
+        if self._files is not None:
+            logger.info("the devices' state is kept in %s", self._files.directory)
+            self._history = self._files.load()
+
+    def _close_files(self) -> None:
+        if self._files is not None:
+            self._files.close()
+        self._files, self._has_loaded = None, False
 
     async def _fetch_dataset(self, channel: grpc.aio.Channel, welcome: Welcome) -> Arrays:
         digest = welcome.dataset_sha256
@@ -240,8 +280,12 @@ class Client:
     ) -> Iterable[bytes]:
         """Compute the devices' reply from their states before the round; returns its messages."""
         payloads, after = device_messages(group, assignment, before)
+        if self._files is not None:
+            after = self._files.stored(before, after)
         # Before sending: the server may accept a reply although the write fails here.
         self._history.add(assignment, group, before, after, checkpoints)
+        if self._files is not None and after:
+            self._files.save(self._history)
         if self._committed is not None:
             payloads = self._committed.commit(group, payloads, before, after)
         return reply_messages(assignment, payloads) if any(payloads) else ()

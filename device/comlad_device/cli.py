@@ -87,6 +87,13 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
         "if it is the same as the server's; may be repeated",
     )
     parser.add_argument(
+        "--state",
+        metavar="DIR",
+        help="directory in which the devices keep their state, such as an optimizer's, for a "
+        "restart; or none (default: ~/.local/state/comlad until the run is over, if the experiment "
+        "has a [local] optimizer)",
+    )
+    parser.add_argument(
         "--give-up",
         type=float,
         metavar="SECONDS",
@@ -130,6 +137,7 @@ def honest_client(options: argparse.Namespace) -> "Client":
         code=tuple(options.code),
         data=options.data,
         keepalive_s=options.keepalive,
+        state=None if options.state == "none" else Path(options.state) if options.state else "auto",
     )
 
 
@@ -177,7 +185,7 @@ def run_program(
 
 
 async def _run_until_signal(client: "Client") -> int:
-    # A device has nothing to save, so that it need not finish a gradient.
+    # A device saves its state before each reply, so that it need not finish a gradient.
     with exit_in_time(130, stop=lambda _: os._exit(130)), handle_signals():
         if client.keys is None:
             return await client.run()

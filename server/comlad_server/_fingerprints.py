@@ -26,6 +26,7 @@ class Fingerprints:
             experiment.coding,
             experiment.devices.count,
             prepared.batch,
+            experiment.local.optimizer,
         )
         self._by_subset: dict[int, asyncio.Task[bytes]] = {}
         self._lock = asyncio.Lock()  # each gradient needs the memory of a model

@@ -8,6 +8,7 @@ from comlad.attacks._alie import ALittleIsEnough
 from comlad.attacks._attack import AttackState, attack
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
 from comlad.attacks._honest_vectors import HonestVectors
+from comlad.attacks._lone import Lone
 from comlad.attacks._mimic import Mimic
 from comlad.attacks._min_max import MinMax, MinSum
 from comlad.attacks._noise import Constant, Gaussian, NonFinite, Zero
@@ -49,6 +50,7 @@ __all__ = [
     "HonestVectors",
     "InnerProductManipulation",
     "LabelFlip",
+    "Lone",
     "Mimic",
     "MinMax",
     "MinSum",
@@ -86,6 +88,7 @@ ATTACKS: Registry[Attack] = Registry(
         "gradient-ascent": GradientAscent,
         "ipm": InnerProductManipulation,
         "label-flip": LabelFlip,
+        "lone": Lone,
         "mimic": Mimic,
         "min-max": MinMax,
         "min-sum": MinSum,

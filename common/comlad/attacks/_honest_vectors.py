@@ -17,6 +17,8 @@ _BLOCK = 2**18
 class HonestVectors(NDArrayOperatorsMixin):
     """The vectors c_1..c_H of the H honest devices of a round, before compression.
 
+    With [local] optimizer they are those after compression, which the rule gets.
+
     Rows are in the order of the devices' ids. Each property is computed on first use, once for
     all Byzantine devices of a process, and is read-only.
 

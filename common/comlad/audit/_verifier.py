@@ -7,6 +7,9 @@ A false accusation is worse than a missed attack. A reply is wrong only if it fa
 3. The same with a tolerance that is measured: by how much the server's own vector moves if the last
    bits of the model change. That covers what no bound does, such as the input of a ReLU that hosts
    round to either side of 0, or local steps that amplify rounding.
+
+With [local] optimizer only the first test is made, and hosts must have the server's arithmetic:
+AdamW turns a gradient that is all rounding error into a whole step, so that no tolerance is narrow.
 """
 
 from collections.abc import Iterator
@@ -33,6 +36,7 @@ from comlad.rounds import Assignment, ServerState, compressors_for, plan_round
 _SHIFT, _DIRECTIONS, _MARGIN = 256, 4, 4
 # From here on the run has diverged, and one host may overflow where another does not.
 _HUGE = 1e30
+_OTHER_STATE = "it committed to an estimator state that does not follow from its reply"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -88,6 +92,7 @@ class Verifier:
     def __init__(self, prepared: Prepared) -> None:
         self._prepared, self._estimator = prepared, prepared.experiment.estimator
         self._rounding = rounding_bound(prepared.objective, prepared.batch)
+        self._is_exact = prepared.experiment.local.optimizer is not None
         group = honest_group(prepared)
         self._groups: list[DeviceGroup] = [group.of_slots([device]) for device in group.devices]
 
@@ -104,6 +109,8 @@ class Verifier:
             if case.before is None:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
+        if self._is_exact:
+            return self._compare_exactly(case, own, scale)
         if not own.largest < _HUGE:
             return Verdict(scale)
         scale, honest = max(scale, own.largest), self._compress(case, own)
@@ -136,7 +143,7 @@ class Verifier:
                 "[audit]: must be left out: the same reply, computed twice, has other bytes. The "
                 "server cannot repeat secret noise, as of differential privacy"
             )
-        if not own.largest < _HUGE:
+        if self._is_exact or not own.largest < _HUGE:
             return 0.0
         # One stable trial is enough: a single jump of a gradient is no reason to refuse.
         for other in islice(self._nearby(case, 4 if model.itemsize == 4 else 2**10), 4):
@@ -158,6 +165,20 @@ class Verifier:
         if not largest <= float(np.finfo(self._prepared.dtype).max):
             raise MessageError("values that are not finite")
         return payload
+
+    def _compare_exactly(self, case: Case, own: _Computed, scale: float) -> Verdict:
+        """The first test alone; also of huge vectors, which a device's own state can cause."""
+        honest = self._compress(case, own)
+        expected = dense(honest, own.residual)
+        if _has_bytes(honest, case.sent):
+            if state_digest(self._state_after(own, honest)) == case.sent.after:
+                return Verdict(scale)
+            return Verdict(scale, _OTHER_STATE, expected=expected)
+        try:
+            reason = _describe(dense(self.read(case), expected), expected)
+        except MessageError as error:
+            reason = f"its reply is invalid: {error}"
+        return Verdict(scale, reason, expected=expected)
 
     def _compare(self, case: Case, own: _Computed, honest: Payload, scale: float) -> Verdict:
         """The second and the third test."""
@@ -188,7 +209,7 @@ class Verifier:
             elif _is_near(case.after, after, allowed):
                 return Verdict(scale, tolerance=tolerance)
             else:
-                reason = "it committed to an estimator state that does not follow from its reply"
+                reason = _OTHER_STATE
             if (other := next(nearby, None)) is None:
                 return Verdict(scale, reason, tolerance, expected)
             if not other.largest < _HUGE:
@@ -233,6 +254,8 @@ class Verifier:
 def unlike_host_risk(prepared: Prepared) -> str | None:
     """The reason why an honest host with other arithmetic could fail an audit, or None."""
     experiment = prepared.experiment
+    if experiment.local.optimizer is not None:
+        return "[local] optimizer amplifies rounding"
     if getattr(prepared.objective, "draws_randomly", False):
         return "the network draws random numbers, which may differ between builds"
     if type(experiment.estimator) not in ESTIMATORS.builtin.values():

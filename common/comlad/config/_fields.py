@@ -6,6 +6,7 @@ their new names. A field that is itself a table has a class with the methods of 
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import MISSING, fields
 from types import NoneType, UnionType
 from typing import (
@@ -77,10 +78,10 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
         for option in arguments:
-            try:
+            # The error of a table names the key inside it.
+            is_table = isinstance(value, Mapping) and _is_nested(option)
+            with nullcontext() if is_table else suppress(ConfigError):
                 return _convert(key, value, option)
-            except ConfigError:
-                continue
     elif origin is Literal:
         if value in arguments:
             return value
@@ -102,6 +103,10 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     raise invalid(key, value, f"must be {_describe(hint)}")
 
 
+def _is_nested(hint: Any) -> bool:
+    return isinstance(hint, type) and issubclass(hint, Nested)
+
+
 def _describe(hint: Any) -> str:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
@@ -110,7 +115,7 @@ def _describe(hint: Any) -> str:
         return "one of " * (len(arguments) > 1) + ", ".join(map(repr, arguments))
     if origin is tuple:
         return f"a list, each {_describe(arguments[0])}"
-    if isinstance(hint, type) and issubclass(hint, Nested):
+    if _is_nested(hint):
         return "a table"
     words = {int: "a whole number", float: "a number", str: "a string", bool: "true or false"}
     return words.get(hint, str(hint))

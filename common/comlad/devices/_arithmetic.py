@@ -21,11 +21,14 @@ from comlad.coding import Coding, possible_subsets
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.problems import Arrays, FiniteSumObjective, Objective, Problem
 from comlad.rng import keyed_numbers
+from comlad.steps import Optimizer
 
 logger = logging.getLogger(__name__)
 
 # The number of samples that are made up if devices have their own.
 _SAMPLES = 16
+# Coordinates; the rest after whole SIMD registers is computed by other code.
+_STEPPED = 1023
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
 
 
@@ -52,6 +55,7 @@ class ArithmeticProbe:
         coding: The gradient code.
         device_count: N.
         batch: b, the size of a minibatch; None: all samples.
+        optimizer: That of [local]; two of its steps enter the fingerprint, too.
     """
 
     problem: Problem
@@ -59,6 +63,7 @@ class ArithmeticProbe:
     coding: Coding
     device_count: int
     batch: int | None
+    optimizer: Optimizer | None = None
 
     def subset_for(self, devices: Sequence[int]) -> int:
         """A subset that both the server and the process of these devices have."""
@@ -74,6 +79,8 @@ class ArithmeticProbe:
         try:
             with np.errstate(all="ignore"):
                 gradient = self._gradient(subset)
+                if self.optimizer is not None:
+                    gradient = np.append(gradient, _two_steps(self.optimizer, gradient.dtype))
         except Exception:  # a plug-in or a network need not accept every model
             logger.debug("no fingerprint of the arithmetic", exc_info=True)
             return b""
@@ -116,6 +123,15 @@ def describe_build() -> str:
     if (torch := sys.modules.get("torch")) is not None:
         text += f", PyTorch {torch.__version__} ({torch.backends.cpu.get_cpu_capability()})"
     return f"{text} on {platform.machine()}"
+
+
+def _two_steps(optimizer: Optimizer, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """A fixed model after two steps with fixed gradients."""
+    model, *gradients = _fixed_numbers(3 * _STEPPED).astype(dtype).reshape(3, -1)
+    moments = [np.zeros_like(model) for _ in optimizer.moment_names]
+    for done, gradient in enumerate(gradients):
+        optimizer.step(model, gradient, moments, done)
+    return np.concatenate([model, *moments])
 
 
 def _made_up(example: Arrays) -> Arrays:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from comlad.attacks import Attack, HonestVectors, StatefulAttack, View
 from comlad.compression import Draws, Payload, matches_its_bytes
-from comlad.devices._gradients import TaskBatch, compute_gradients
+from comlad.devices._gradients import TaskBatch, compute_gradients, send_change
 from comlad.devices._group import DeviceGroup
 from comlad.devices._states import NO_STATE, DeviceStates
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
@@ -29,6 +29,8 @@ def apply_attack(
     batch: TaskBatch,
     honest: Sequence[Vector],
     states: DeviceStates,
+    *,
+    compressed: Sequence[Payload] = (),
 ) -> tuple[list[Message], dict[int, StateVectors], dict[int, StateVectors]]:
     """Replace the vectors of a group's Byzantine devices by the messages of its attack.
 
@@ -38,6 +40,8 @@ def apply_attack(
         batch: Their tasks.
         honest: By slot, the vector that each device would send if it were honest, shape (width,).
         states: The states before the round.
+        compressed: By slot, the honest messages of devices with an optimizer. Omniscient attacks
+            get these in place of the vectors, most of which the rule never sees.
 
     Returns:
         The message of each slot; and by device id the new attack states, and the new estimator
@@ -54,7 +58,8 @@ def apply_attack(
         for slot in slots:
             messages[slot] = group.attack_factor * honest[slot]
         return messages, {}, {}
-    simulate = cache(partial(_simulate_honest_devices, group, assignment, honest, states))
+    own = compressed or honest
+    simulate = cache(partial(_simulate_honest_devices, group, assignment, own, states))
     simulated = simulate()[1] if _must_simulate_every_round(group) else {}
     honest_vectors, attack_states = HonestVectors(lambda: simulate()[0]), {}
     permutation = assignment.permutation
@@ -120,7 +125,10 @@ def _attack_message(attack: Attack, view: View, mask_key: bytes) -> Message:
 
 
 def _simulate_honest_devices(
-    group: DeviceGroup, assignment: Assignment, own: Sequence[Vector], states: DeviceStates
+    group: DeviceGroup,
+    assignment: Assignment,
+    own: Sequence[Vector | Payload],
+    states: DeviceStates,
 ) -> tuple[Vector, dict[int, StateVectors]]:
     """Compute every honest device's vector, as an omniscient attacker does.
 
@@ -132,7 +140,7 @@ def _simulate_honest_devices(
         group: The attacker's devices; needs `secrets`.
         assignment: The part of the round's plan for the group.
         own: By slot, the vector that each device of the group would send if it were honest, shape
-            (width,).
+            (width,); with an optimizer its message.
         states: By device id: the states of the group's devices, and the simulated ones of others.
 
     Returns:
@@ -170,10 +178,20 @@ def _simulate_honest_devices(
         old_states = [states.get(device, NO_STATE).simulated or {} for device in simulated]
         gradients = compute_gradients(group, assignment, batch, old_states)
         for device, gradient, state in zip(simulated, gradients, old_states, strict=True):
-            vectors[device], new_states[device] = group.estimator.update(gradient, state)
+            updated = vectors[device], new_states[device] = group.estimator.update(gradient, state)
+            if group.local.optimizer is not None:
+                key = secrets.keys[device]
+                rng = partial(device_generator, key, Purpose.COMPRESSION, assignment.round)
+                draws = Draws(rng, assignment.common_mask_key)
+                vectors[device], new_states[device] = send_change(group, *updated, draws)
     byzantine = secrets.byzantine(assignment.round)
     honest = [device for device in participants if device not in byzantine]
-    return np.array([vectors[device] for device in honest]), new_states
+    if group.local.optimizer is None:
+        return np.array([vectors[device] for device in honest]), new_states
+    decoded = np.empty((len(honest), len(assignment.model)), group.dtype)
+    for row, device in zip(decoded, honest, strict=True):
+        cast("Payload", vectors[device]).write_to(row)
+    return decoded, new_states
 
 
 def _must_simulate_every_round(group: DeviceGroup) -> bool:

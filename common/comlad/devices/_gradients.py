@@ -8,9 +8,10 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.compression import Draws, Payload
 from comlad.devices._group import DeviceGroup
-from comlad.devices._local_steps import with_local_steps
-from comlad.estimators import LAST_MODEL, LocalGradient, StateVectors
+from comlad.devices._local_steps import OptimizerSteps, map_rows, with_local_steps
+from comlad.estimators import LAST_MODEL, DiLoCo, LocalGradient, StateVectors
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 from comlad.rounds import Assignment
@@ -27,7 +28,7 @@ class TaskBatch:
         tasks: T_i of each device, shape (M,).
         subsets: The d subsets of each task, shape (M, d).
         samples: The minibatches, as positions of samples: an array for each entry of `subsets`,
-            row by row, of shape (b,), or (K, b) if devices make K > 1 local steps. None: all
+            row by row, of shape (b,), or (K, b) if devices make K local steps. None: all
             samples.
     """
 
@@ -46,7 +47,7 @@ class TaskBatch:
         for key, subsets in zip(self.keys, self.subsets, strict=True):
             rng = device_generator(key, Purpose.SAMPLING, assignment.round)
             counts = sizes[subsets].tolist()
-            if group.local.steps == 1:
+            if group.local.steps == 1 and group.local.optimizer is None:
                 samples += _draw_samples(rng, counts, group.batch)
             else:
                 steps = (_draw_samples(rng, counts, group.batch) for _ in range(group.local.steps))
@@ -112,6 +113,8 @@ def compute_gradients(
         objective: As for `coded_gradients`.
     """
     model, full = assignment.model, assignment.full_round
+    if group.local.optimizer is not None:
+        return _model_changes(group, batch, model, states, objective or group.objective)
     gradients = coded_gradients(group, batch, model, objective)
     at_last_model: Mapping[int, Vectors] = {}
     if group.estimator.uses_last_model and not full:
@@ -120,6 +123,34 @@ def compute_gradients(
         LocalGradient(model, gradient, at_last_model.get(row), full)
         for row, gradient in enumerate(gradients)
     ]
+
+
+def send_change(
+    group: DeviceGroup, change: Vectors, state: StateVectors, draws: Draws
+) -> tuple[Payload, StateVectors]:
+    """The honest message of a device with an optimizer, and its state after sending."""
+    residual, state = group.estimator.residual(change, state)
+    payload, decoded = group.compressor.compress(residual, draws), np.empty_like(residual)
+    payload.write_to(decoded)
+    return payload, group.estimator.commit(residual, decoded, state)
+
+
+def _model_changes(
+    group: DeviceGroup,
+    batch: TaskBatch,
+    model: Vectors,
+    states: Sequence[StateVectors],
+    objective: Objective,
+) -> list[LocalGradient]:
+    """x_t − y of each device, where y is its model after the steps of its optimizer."""
+    steps, estimator = OptimizerSteps(objective, group.local), cast("DiLoCo", group.estimator)
+
+    def train(row: int) -> LocalGradient:
+        own = estimator.first_model(model, states[row])
+        state = steps.train(own, batch.subsets[row], batch.samples_of(row), states[row])
+        return LocalGradient(model, np.subtract(model, own, out=own), optimizer_state=state)
+
+    return map_rows(train, len(states), objective.threads)
 
 
 def _gradients_at_last_model(

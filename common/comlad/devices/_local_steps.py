@@ -1,23 +1,38 @@
-"""Local steps: several SGD steps on a device between two messages, as in FedAvg."""
+"""Local steps: several steps on a device between two messages, as in FedAvg or DiLoCo."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.estimators import TRAINED_ROUNDS, StateVectors
 from comlad.experiment import Local
 from comlad.problems import FiniteSumObjective, Objective
 
+T = TypeVar("T")
 Vector = NDArray[Any]  # of the objective's type
 Samples = Sequence[NDArray[np.intp]]
 
 
 def with_local_steps(objective: Objective, local: Local) -> Objective:
     """The objective with pseudo-gradients of local steps in place of gradients."""
+    if local.optimizer is not None:
+        return OptimizerSteps(objective, local)
     return objective if local.steps == 1 else _LocalStepsObjective(objective, local)
+
+
+def map_rows(compute: Callable[[int], T], count: int, threads: int) -> list[T]:
+    """Call `compute(row)` for each row below `count`, in at most so many threads."""
+    if threads == 1 or count == 1:
+        return list(map(compute, range(count)))
+    pool = ThreadPoolExecutor(threads)
+    try:
+        return list(pool.map(compute, range(count)))
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)  # an interrupt need not wait for all steps
 
 
 class _LocalStepsObjective(Objective):
@@ -36,9 +51,8 @@ class _LocalStepsObjective(Objective):
     """
 
     def __init__(self, objective: Objective, local: Local) -> None:
-        assert local.learning_rate is not None  # `prepare` has set it
         self.dtype = objective.dtype
-        self._objective, self._steps, self._rate = objective, local.steps, local.learning_rate
+        self._objective, self._local = objective, local
         # Not isinstance with a Protocol, which is too slow for every round.
         self._sizes: NDArray[np.intp] | None = getattr(objective, "sizes", None)
         self._scales: NDArray[np.float64] | None = getattr(objective, "scales", None)
@@ -65,27 +79,23 @@ class _LocalStepsObjective(Objective):
     def _pseudo_gradients(
         self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None
     ) -> Vector:
+        learning_rate = self._local.learning_rate
+        assert learning_rate is not None  # `prepare` has set it
         totals = self._gradients(model, subsets, samples, 0)
 
         def add_other_steps(row: int) -> None:
             own = slice(row, row + 1)
             minibatches = None if samples is None else samples[own]
-            rate = self._rate / self._weight(subsets[row])
+            rate = learning_rate / self._weight(subsets[row])
             local, gradient = model.copy(), totals[row].copy()
             with np.errstate(over="ignore", invalid="ignore"):  # applies to this thread only
-                for step in range(1, self._steps):
+                for step in range(1, self._local.steps):
                     gradient *= rate
                     local -= gradient
                     (gradient,) = self._gradients(local, subsets[own], minibatches, step)
                     totals[row] += gradient
 
-        rows = range(len(subsets))
-        if self._objective.threads == 1 or len(rows) == 1:
-            for row in rows:
-                add_other_steps(row)
-        else:
-            with ThreadPoolExecutor(self._objective.threads) as pool:
-                list(pool.map(add_other_steps, rows))  # raises what a thread raised
+        map_rows(add_other_steps, len(subsets), self._objective.threads)
         return totals
 
     def _gradients(
@@ -106,3 +116,47 @@ class _LocalStepsObjective(Objective):
         # s_k is rounded: with the whole number N/s_k, means and equal sizes have exactly weight 1.
         count = len(self._sizes)
         return float(self._sizes[subset] / (np.rint(count / self._scales[subset]) / count))
+
+
+class OptimizerSteps(_LocalStepsObjective):
+    """The steps of [local] optimizer, with the gradients ∇f_k / w_k of the mean loss.
+
+    Devices call `train`. The pseudo-gradients, for attacks, are x_0 − x_K of a new optimizer.
+    """
+
+    def train(
+        self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None, state: StateVectors
+    ) -> StateVectors:
+        """Make the steps of one device in a round; returns the optimizer's new state.
+
+        Args:
+            model: Shape (Q,); changed in place.
+            subsets: The device's, shape (d,); each step has the mean of their gradients.
+            samples: For each subset the minibatches, shape (K, b); None: all samples.
+            state: The device's before the round; not changed, since its reply may not be accepted.
+        """
+        optimizer, steps = self._local.optimizer, self._local.steps
+        assert optimizer is not None
+        names = optimizer.moment_names
+        moments = [np.array(state[name]) if state else np.zeros_like(model) for name in names]
+        rounds = state[TRAINED_ROUNDS] if state else np.zeros(1, model.dtype)
+        done = int(rounds[0].clip(0, 2**32)) * steps  # an audited device can claim any number
+        weights = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
+        with np.errstate(over="ignore", invalid="ignore"):  # applies to this thread only
+            for step in range(steps):
+                rows = self._gradients(model, subsets, samples, step)
+                if (weights != 1).any():
+                    rows /= weights
+                gradient = rows[0] if len(rows) == 1 else rows.sum(axis=0)
+                optimizer.step(model, gradient, moments, done + step)
+                del rows, gradient  # freed before the next ones are made
+        return {**dict(zip(names, moments, strict=True)), TRAINED_ROUNDS: rounds + 1}
+
+    def _pseudo_gradients(
+        self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None
+    ) -> Vector:
+        models = np.tile(model, (len(subsets), 1))
+        for row, own in enumerate(models):
+            self.train(own, subsets[[row]], None if samples is None else [samples[row]], {})
+            np.subtract(model, own, out=own)
+        return models

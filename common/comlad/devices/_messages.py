@@ -5,14 +5,16 @@ whose gradients `compute_gradients` combines into one vector. The estimator turn
 vector to compress, such as a momentum; the default estimator passes it on as it is.
 """
 
+from collections.abc import Iterable
+from functools import partial
 from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import DataIndependentSparsifier, Draws, Payload
-from comlad.devices._byzantine import apply_attack
-from comlad.devices._gradients import TaskBatch, compute_gradients
+from comlad.devices._byzantine import Vector, apply_attack
+from comlad.devices._gradients import TaskBatch, compute_gradients, send_change
 from comlad.devices._group import DeviceGroup
 from comlad.devices._states import NO_STATE, DeviceState, DeviceStates
 from comlad.estimators import LocalGradient, StateVectors, learns_from_messages
@@ -42,6 +44,8 @@ def device_messages(
     batch = TaskBatch(group.keys, assignment.tasks, subsets).with_samples(group, assignment)
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
     updates = map(estimator.update, _gradients(group, assignment, batch, before), before)
+    if group.local.optimizer is not None:
+        return _after_training(group, assignment, batch, updates, states)
     honest, updated = zip(*updates, strict=True)
     # `simulated` are the states that an omniscient attacker keeps of honest devices.
     attacked, attack_states, simulated = apply_attack(group, assignment, batch, honest, states)
@@ -61,6 +65,37 @@ def device_messages(
             state = estimator.commit(decoded if residual is None else residual, decoded, state)
         if state or device in attack_states or device in after:
             after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
+    return payloads, after
+
+
+def _after_training(
+    group: DeviceGroup,
+    assignment: Assignment,
+    batch: TaskBatch,
+    updates: Iterable[tuple[Vector, StateVectors]],
+    states: DeviceStates,
+) -> tuple[list[Payload | None], DeviceStates]:
+    """The results of `device_messages` for devices with an optimizer.
+
+    The state of a Byzantine device follows its honest message. Else the attack would enter its own
+    model, and a reversed vector would be reversed again in the next round.
+    """
+    honest, updated = zip(*updates, strict=True)
+    sent = list(map(partial(send_change, group), honest, updated, group.draws(assignment)))
+    own = [payload for payload, _ in sent]
+    attacked, attack_states, simulated = apply_attack(
+        group, assignment, batch, honest, states, compressed=own
+    )
+    after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
+    payloads, draws = list[Payload | None](), group.draws(assignment)  # from their start
+    for slot, device in enumerate(group.devices):
+        message, (payload, state) = attacked[slot], sent[slot]
+        if message is honest[slot]:
+            message = payload
+        elif isinstance(message, np.ndarray):
+            message = group.compressor.compress(message, draws[slot])
+        payloads.append(message)
+        after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
     return payloads, after
 
 
@@ -84,17 +119,20 @@ def _gradients(
     group: DeviceGroup, assignment: Assignment, batch: TaskBatch, states: list[StateVectors]
 ) -> list[LocalGradient]:
     """The gradients of each device, on poisoned data if that is its attack."""
-    gradients = compute_gradients(group, assignment, batch, states)
     # Not isinstance with a Protocol, which is too slow for every round.
     poisoned = getattr(group.attack, "poisoned", None)
-    if poisoned is not None and (byzantine := group.byzantine(assignment.round)):
-        slots = [slot for slot, device in enumerate(group.devices) if device in byzantine]
-        objective, batch = poisoned(group.objective), batch.select(slots)
-        states = [states[slot] for slot in slots]
-        wrong = compute_gradients(group, assignment, batch, states, objective)
-        for slot, gradient in zip(slots, wrong, strict=True):
-            gradients[slot] = gradient
-    return gradients
+    if poisoned is None or not (byzantine := group.byzantine(assignment.round)):
+        return compute_gradients(group, assignment, batch, states)
+    gradients: dict[int, LocalGradient] = {}
+    for devices, objective in (
+        ({*group.devices} - byzantine, None),
+        (byzantine, poisoned(group.objective)),
+    ):
+        if slots := [slot for slot, device in enumerate(group.devices) if device in devices]:
+            own = [states[slot] for slot in slots]
+            computed = compute_gradients(group, assignment, batch.select(slots), own, objective)
+            gradients |= zip(slots, computed, strict=True)
+    return [gradients[slot] for slot in range(len(states))]
 
 
 def _kept_only(

@@ -6,8 +6,10 @@ before that reply. Therefore the server sends each device the round of its last 
 a checksum of the state after it, and device processes keep earlier states in a `StateHistory`.
 """
 
-from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+from numpy.typing import NDArray
 
 from comlad.devices._group import DeviceGroup
 from comlad.estimators import Estimator, StateVectors, fingerprint
@@ -196,6 +198,44 @@ class StateHistory:
         self._latest, self._next_round = dict(after), assignment.round + 1
         self._recovery_rounds |= dict.fromkeys(self._recovered, assignment.round)
         self._recovered.clear()  # they are in `before`
+
+    def to_json(self, name_of: Callable[[NDArray[Any]], str]) -> dict[str, Any]:
+        """The history after `add` as a JSON object, with names in place of its vectors."""
+
+        def named(state: DeviceState) -> list[Any]:
+            return [part and {key: name_of(part[key]) for key in part} for part in state]
+
+        return {
+            "next_round": self._next_round,
+            "recovery_rounds": [*self._recovery_rounds.items()],
+            "latest": [(device, named(state)) for device, state in self._latest.items()],
+            "entries": [
+                (device, first, named(entry.state), entry.last_accepted)
+                for device, entries in self._entries.items()
+                for first, entry in entries.items()
+            ],
+        }
+
+    @classmethod
+    def from_json(
+        cls, table: Mapping[str, Any], read: Callable[[str], NDArray[Any]]
+    ) -> "StateHistory":
+        """The history that `to_json` wrote; `read` returns the vector of a name."""
+        shared: dict[str, Any] = {}  # `states_before` compares states by their identity
+
+        def state(parts: list[Any]) -> DeviceState:
+            for part in parts:
+                shared.setdefault(repr(part), part and {key: read(part[key]) for key in part})
+            return DeviceState(*(shared[repr(part)] for part in parts))
+
+        history = cls()
+        history._next_round = table["next_round"]
+        history._recovery_rounds = dict(table["recovery_rounds"])
+        history._latest = {device: state(parts) for device, parts in table["latest"]}
+        for device, first, parts, accepted in table["entries"]:
+            entry = _Entry(state(parts), accepted and LastAccepted(*accepted))
+            history._entries.setdefault(device, {})[first] = entry
+        return history
 
     def _return_to(self, round: int) -> None:
         """Drop the states after a round, which the server repeats.

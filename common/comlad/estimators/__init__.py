@@ -8,6 +8,7 @@ from comlad.estimators._base import (
 )
 from comlad.estimators._dasha_page import ByzDashaPage
 from comlad.estimators._diana import Diana
+from comlad.estimators._diloco import TRAINED_ROUNDS, DiLoCo, OwnModel, SparseLoCo
 from comlad.estimators._dm21 import ByzDm21, ByzVrDm21
 from comlad.estimators._ef14 import Ef14
 from comlad.estimators._ef21 import Ef21, Ef21Sgdm
@@ -33,20 +34,24 @@ __all__ = [
     "ESTIMATE",
     "ESTIMATORS",
     "LAST_MODEL",
+    "TRAINED_ROUNDS",
     "ByzDashaPage",
     "ByzDm21",
     "ByzVrDm21",
     "ByzVrMarina",
     "CompressionBounds",
+    "DiLoCo",
     "Diana",
     "Ef14",
     "Ef21",
     "Ef21Sgdm",
     "Estimator",
     "LocalGradient",
+    "OwnModel",
     "Plain",
     "RoSdhb",
     "ServerContext",
+    "SparseLoCo",
     "StateSize",
     "StateVectors",
     "WorkerMomentum",
@@ -68,11 +73,14 @@ ESTIMATORS: Registry[Estimator] = Registry(
         "byz-vr-dm21": ByzVrDm21,
         "byz-vr-marina": ByzVrMarina,
         "diana": Diana,
+        "diloco": DiLoCo,
         "ef14": Ef14,
         "ef21": Ef21,
         "ef21-sgdm": Ef21Sgdm,
         "momentum": WorkerMomentum,
+        "own-model": OwnModel,
         "plain": Plain,
         "rosdhb": RoSdhb,
+        "sparse-loco": SparseLoCo,
     },
 )

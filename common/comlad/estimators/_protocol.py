@@ -64,12 +64,14 @@ class LocalGradient:
         at_last_model: s', the coded gradient of the same samples at `LAST_MODEL`. None if
             the estimator does not use it, in a full round, or without such a model.
         full_round: Whether devices use all their samples in this round.
+        optimizer_state: That after the local steps of a device with an optimizer; else None.
     """
 
     model: Vector
     gradient: Vector
     at_last_model: Vector | None = None
     full_round: bool = False
+    optimizer_state: StateVectors | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

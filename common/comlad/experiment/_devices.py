@@ -17,6 +17,7 @@ from comlad.aggregation import (
 from comlad.config import invalid, require
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Stream, run_generator
+from comlad.steps import Optimizer
 
 # The rule expects so many Byzantine devices among those of a round that more are drawn in fewer
 # than one of so many rounds.
@@ -37,7 +38,8 @@ class Devices:
             fewer: only so many that more are drawn less than once in a million rounds.
             A fraction is a share of the devices. With [problem] weights = "samples" it is a share
             of the samples, and a whole number covers the largest devices.
-        deadline_s: Seconds after which a round closes without the missing replies.
+        deadline_s: Seconds after which a round closes without the missing replies; with [local]
+            optimizer the default is an hour.
         quorum: The number of accepted replies with which a round may close at its deadline
             (default: as many as the rule needs), and of connected devices with which a run starts
             after `deadline_s`, without the others (default: all).
@@ -171,7 +173,7 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True)
 class Local:
-    """The [local] table: SGD steps on a device between two messages, as in FedAvg.
+    """The [local] table: steps on a device between two messages, as in FedAvg or DiLoCo.
 
     Args:
         steps: K, the number of steps that a device makes from x_t on each of its subsets, each
@@ -179,16 +181,25 @@ class Local:
             place of that is (x_t − x_K) / γ, scaled like the gradient.
         learning_rate: γ, the same in all rounds (default: that of [step] sgd without its schedule,
             which makes a run with the mean FedAvg).
+        optimizer: Makes the steps in place of plain SGD, and keeps its moments between rounds. A
+            device then sends x_t − x_K itself, in the way that [exchange] says.
+        batch: The samples of a step; another name of [sampling] batch (default: 8 with an
+            optimizer).
     """
 
     steps: int = 1
     learning_rate: float | None = None
+    optimizer: Optimizer | None = None
+    batch: int | None = None
 
     def __post_init__(self) -> None:
         steps, rate = self.steps, self.learning_rate
         require(1 <= steps < 2**31, "steps", steps, "must be at least 1, and less than 2^31")
         right = "must be a positive number"
         require(rate is None or 0 < rate < np.inf, "learning_rate", rate, right)
+        right = "must be left out with an optimizer, which has its own"
+        require(rate is None or self.optimizer is None, "learning_rate", rate, right)
+        Sampling(self.batch)  # checks it
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,6 +48,7 @@ from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds, aggregates_messages
 from comlad.experiment._audit_table import COMMITMENT_BYTES, needs_commitments
 from comlad.experiment._devices import Local
+from comlad.experiment._exchange import check_exchange, with_default_batch
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._own_parts import check_own_parts
 from comlad.experiment._start import read_start, start_tables, with_scales_of
@@ -278,10 +279,12 @@ def prepare(experiment: Experiment) -> Prepared:
     Raises:
         ConfigError: The data cannot be read, or the experiment does not fit it.
     """
+    check_exchange(experiment)
     with error_context("[problem]"):
         try:
             problem, data, shown = _load(experiment)
             objective = problem.objective(shown)
+            experiment = with_default_batch(experiment, objective)
             if data.train:
                 objective.check_batches(experiment.sampling.batch)
         except MemoryError as error:
@@ -364,7 +367,7 @@ def _batch_fraction(experiment: Experiment, objective: Objective) -> float | Non
 
 def _with_learning_rate(local: Local, step: Step) -> Local:
     """The local steps with the learning rate of the server's SGD, unless they have their own."""
-    if local.steps == 1 or local.learning_rate is not None:
+    if local.steps == 1 or local.learning_rate or local.optimizer:
         return local
     if not isinstance(step, Sgd):  # Adam's does not multiply a gradient
         raise ConfigError("[local] learning_rate is missing: it has a default only with [step] sgd")

@@ -11,14 +11,13 @@ from comlad.aggregation import (
     MeanOfSenders,
 )
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
+from comlad.experiment._exchange import COORDINATE_WISE, exchange_warnings
 from comlad.experiment._experiment import experiment_warnings
 from comlad.experiment._prepare import Prepared
 from comlad.experiment._start import encoding_warnings
 from comlad.problems import rounding_bound
 from comlad.rng import Stream, run_generator
 
-# Rules that remove the outliers of each coordinate: among sparse vectors, all that is not zero.
-_COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 _TRIAL_WIDTH = 500
 _LEAST_SHARE = 0.1
 _WIDE_TOLERANCE = 1e-3
@@ -30,6 +29,7 @@ def run_warnings(prepared: Prepared) -> list[str]:
         *experiment_warnings(prepared.experiment),
         *prepared.data.warnings,
         *encoding_warnings(prepared.experiment.start_from, prepared.data.encoding),
+        *exchange_warnings(prepared.experiment),
         *_sparsity_warnings(prepared),
         *_audit_warnings(prepared),
     ]
@@ -42,7 +42,7 @@ def _sparsity_warnings(prepared: Prepared) -> list[str]:
     kind = AGGREGATORS.kind_of(experiment.aggregator.rule)
     if not isinstance(first, RandomSparsification) or mask_scope(first) == "round":
         return []
-    if kind not in _COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
+    if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return []  # with state at the server the rule gets whole vectors
     n, f = experiment.devices.participants, experiment.devices.tolerated_per_round
     rng, density = run_generator(0, Stream.DATA), first.kept_count(prepared.width) / prepared.width

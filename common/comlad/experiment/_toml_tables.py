@@ -19,6 +19,7 @@ from comlad.config import (
     read_fields,
     read_toml,
     referenced_files,
+    require,
     unknown,
     with_assignments,
     without_directories,
@@ -29,6 +30,7 @@ from comlad.estimators import ESTIMATORS
 from comlad.experiment._audit_table import Audit, with_audit_defaults
 from comlad.experiment._devices import Devices, Downlink, Local, Sampling
 from comlad.experiment._evaluation import Evaluation
+from comlad.experiment._exchange import Exchange, with_exchange
 from comlad.experiment._experiment import Command, Experiment
 from comlad.problems import PROBLEMS
 from comlad.registry import Registry
@@ -46,7 +48,7 @@ _PARTS: dict[str, tuple[Registry[Any], str | None]] = {
     "attack": (ATTACKS, None),
     "step": (STEPS, "sgd"),
 }
-_TABLES = ("devices", "sampling", "local", "downlink", "evaluation", "audit", *_PARTS)
+_TABLES = ("devices", "sampling", "local", "exchange", "downlink", "evaluation", "audit", *_PARTS)
 
 
 @dataclass(frozen=True)
@@ -107,15 +109,21 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
             raise unknown("key", key, [*known, *_TABLES])
     keys = read_fields(_TopLevelKeys, top_level)
     tables = {name: _load_files(tables, name, directory) for name in _TABLES if name in tables}
+    devices, local = _read_table(Devices, tables, "devices"), _read_table(Local, tables, "local")
+    tables |= {name: _get_table(tables, name) for name in ("aggregator", "step", "downlink")}
+    tables = with_exchange(tables, _read_table(Exchange, tables, "exchange"), devices, local)
+    devices = _read_table(Devices, tables, "devices")  # with the deadline for an optimizer
     audit = _read_table(Audit, tables, "audit") if "audit" in tables else None
     if audit is not None:
         names = "aggregator", "coding", "problem"
         tables |= with_audit_defaults(*(_get_table(tables, name) for name in names))
-    devices = _read_table(Devices, tables, "devices")
     downlink = _read_table(Downlink, tables, "downlink")
     sampling = _read_table(Sampling, tables, "sampling")
     evaluation = _read_table(Evaluation, tables, "evaluation")
-    local = _read_table(Local, tables, "local")
+    if local.batch is not None:
+        right = "must be left out: [local] batch is another name of it"
+        require(sampling.batch is None, "[sampling] batch", sampling.batch, right)
+        sampling, local = replace(sampling, batch=local.batch), replace(local, batch=None)
     with error_context("[aggregator]"):
         aggregation = Aggregation.from_table(_get_table(tables, "aggregator"))
     problem = _read_part(tables, "problem")

@@ -3,9 +3,10 @@
 from comlad.registry import Registry
 from comlad.steps._adam import Adam
 from comlad.steps._base import blocks
+from comlad.steps._optimizers import Optimizer
 from comlad.steps._protocol import DependsOnRounds, Step, StepState
 from comlad.steps._sgd import Sgd
 
-__all__ = ["STEPS", "Adam", "DependsOnRounds", "Sgd", "Step", "StepState", "blocks"]
+__all__ = ["STEPS", "Adam", "DependsOnRounds", "Optimizer", "Sgd", "Step", "StepState", "blocks"]
 
 STEPS: Registry[Step] = Registry("steps", Step, {"adam": Adam, "sgd": Sgd})

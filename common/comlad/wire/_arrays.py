@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike
 
 from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import StateVectors
+from comlad.estimators import TRAINED_ROUNDS, StateVectors
 from comlad.problems import Arrays
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
@@ -106,8 +106,9 @@ def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float6
     """
     arrays = _decode(data)
     for name, array in arrays.items():
-        if array.dtype != dtype or array.shape != (width,) or not np.isfinite(array).all():
-            raise MessageError(f"state vector {name!r}: must be {width} finite {np.dtype(dtype)}")
+        size = 1 if name == TRAINED_ROUNDS else width
+        if array.dtype != dtype or array.shape != (size,) or not np.isfinite(array).all():
+            raise MessageError(f"state vector {name!r}: must be {size} finite {np.dtype(dtype)}")
     return cast("StateVectors", arrays)
 
 

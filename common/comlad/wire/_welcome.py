@@ -18,7 +18,7 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import load_announced_parts, without_directories
+from comlad.config import load_announced_parts, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
 from comlad.devices import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
 from comlad.errors import ConfigError, MessageError
@@ -93,6 +93,8 @@ class Welcome:
                 the devices' own data does not fit the problem.
             MessageError: The dataset does not fit the problem.
         """
+        if self.local.optimizer is not None:
+            self.local.optimizer.check_installed()
         if isinstance(attack, ChecksDevices):
             attack.check(self.device_count)
         if secrets is not None:
@@ -129,7 +131,14 @@ class Welcome:
 
     def arithmetic(self, objective: Objective) -> Arithmetic:
         """The arithmetic of this process, which has this objective; computes one gradient."""
-        probe = ArithmeticProbe(self.problem, objective, self.coding, self.device_count, self.batch)
+        probe = ArithmeticProbe(
+            self.problem,
+            objective,
+            self.coding,
+            self.device_count,
+            self.batch,
+            self.local.optimizer,
+        )
         return Arithmetic(probe.fingerprint(probe.subset_for(self.devices)), describe_build())
 
     def _has_samples(self, objective: Objective) -> bool:
@@ -249,6 +258,8 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
 
 
 def _local_steps(local: Local) -> pb.LocalSteps | None:
+    if local.optimizer is not None:
+        return pb.LocalSteps(count=local.steps, optimizer=json.dumps(local.optimizer.to_table()))
     if local.steps == 1:
         return None
     assert local.learning_rate is not None  # `prepare` has set it
@@ -258,9 +269,12 @@ def _local_steps(local: Local) -> pb.LocalSteps | None:
 def _local(message: pb.Welcome) -> Local:
     if not message.HasField("local_steps"):
         return Local()
+    steps = message.local_steps
     try:
-        return Local(message.local_steps.count, message.local_steps.learning_rate)
-    except ConfigError as error:
+        if not steps.optimizer:
+            return Local(steps.count, steps.learning_rate)
+        return read_fields(Local, {"steps": steps.count, "optimizer": json.loads(steps.optimizer)})
+    except (ConfigError, ValueError, RecursionError) as error:
         raise MessageError(f"the server's local steps: {error}") from error
 
 

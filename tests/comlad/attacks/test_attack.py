@@ -13,7 +13,7 @@ from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
 from comlad.errors import ConfigError
 
 HONEST = fresh_rng().normal(size=(8, 6))
-NEED_A_RUN = {"crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
+NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
 
 
 def sent_in_a_run(**changes: Any) -> np.ndarray:

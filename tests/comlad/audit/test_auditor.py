@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import config_error, first_plan, payloads_for, small, tables
+from samples import config_error, first_plan, payloads_for, small, tables, with_estimator
 
 from comlad.errors import MessageError
 from comlad.estimators import ESTIMATORS
@@ -39,7 +39,7 @@ def findings(simulation: Simulation) -> list[Finding]:
 @pytest.mark.parametrize("kind", ESTIMATORS.builtin)
 class TestEveryEstimator:
     def test_catches_the_same_devices_if_it_is_resumed_or_repeated(self, kind: str) -> None:
-        prepared = audited("compressor.index=common", "audit.per_round=1", estimator={"kind": kind})
+        prepared = audited("audit.per_round=1", **with_estimator(kind))
         whole = Simulation(prepared)
         records = [whole.record(whole.run_round()) for _ in range(3)]
         snapshot = whole.snapshot()
@@ -57,8 +57,8 @@ class TestEveryEstimator:
             assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
 
     def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
-        assignments = "compressor.index=common", "audit.per_round=5", "devices.byzantine=0"
-        prepared = audited(*assignments, estimator={"kind": kind})
+        assignments = "audit.per_round=5", "devices.byzantine=0"
+        prepared = audited(*assignments, **with_estimator(kind))
         one, two = frozenset([1]), frozenset([1, 2])
         attendance = [Attendance(), Attendance(one, recovered=two), Attendance()] * 2
         attendance[4] = Attendance(frozenset(range(5)), recovered=one)  # the round is skipped

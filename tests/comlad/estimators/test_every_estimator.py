@@ -44,6 +44,9 @@ ESTIMATORS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "momentum"},
     {"kind": "momentum", "beta": 0.5},
     {"kind": "rosdhb"},
+    {"kind": "diloco"},
+    {"kind": "own-model"},
+    {"kind": "sparse-loco"},
 ]
 SIZE = 4
 
@@ -68,7 +71,8 @@ def local_gradient(
     for vector in (gradient, at_last_model, model):
         vector.flags.writeable = False
     both = estimator.uses_last_model and LAST_MODEL in state and not full_round
-    return LocalGradient(model, gradient, at_last_model if both else None, full_round)
+    moments = dict.fromkeys(["first_moment", "second_moment"], gradient)
+    return LocalGradient(model, gradient, at_last_model if both else None, full_round, moments)
 
 
 def run_rounds(

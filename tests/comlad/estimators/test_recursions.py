@@ -47,7 +47,8 @@ METHODS: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [
 
 def test_has_a_recursion_for_every_stateful_estimator() -> None:
     kinds = {table["kind"] for table, _, _ in METHODS}
-    assert kinds == set(RECURSIONS) == set(ESTIMATORS.builtin) - {"plain"}
+    elsewhere = {"plain", "diloco", "own-model", "sparse-loco"}  # see test_diloco.py
+    assert kinds == set(RECURSIONS) == set(ESTIMATORS.builtin) - elsewhere
 
 
 CASES = [(*method, 1) for method in METHODS]

@@ -1,7 +1,7 @@
 from typing import Any, ClassVar
 
 import pytest
-from samples import config_error, small, tables
+from samples import config_error, small, tables, with_estimator
 
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, ByzDashaPage, ByzVrMarina, Plain
@@ -102,8 +102,7 @@ class TestResolvedEstimator:
 
     @pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin))
     def test_is_written_with_the_experiment(self, kind: str) -> None:
-        compressor = self.SPARSE | {"index": "common"}  # as rosdhb needs it
-        experiment = small(compressor=compressor, estimator={"kind": kind}).experiment
+        experiment = small(**with_estimator(kind)).experiment
 
         again = read_experiment(write_experiment(experiment))
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import small
+from samples import small, with_estimator
 
 from comlad.config import loaded_part
 from comlad.errors import ConfigError
@@ -78,6 +78,8 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
         elif family in ("codings", "estimators") and kind not in ("plain", "cyclic"):
             changes["compressor"] = None
             table |= {"load": 3} if family == "codings" else {}
+            if family == "estimators":
+                changes = with_estimator(kind) | changes
         prepared = small(**SPARSE | changes)
         called = loaded_part(table["kind"]).called
         called.clear()  # of the checks before the run

@@ -1,0 +1,149 @@
+"""The states of a process's devices on the disk, from which it continues after a restart.
+
+Each vector is a file that is written once. `history.json` names those of each state, and is
+replaced when they are complete, before the reply is sent. Large vectors are then mapped from their
+files, so that the states of earlier rounds take no memory.
+"""
+
+import fcntl
+import json
+import logging
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, BinaryIO
+from uuid import uuid4
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.devices import DeviceState, DeviceStates, StateHistory
+from comlad.errors import ConfigError
+from comlad.estimators import StateVectors
+
+logger = logging.getLogger(__name__)
+
+_INDEX = "history.json"
+# Each mapped file counts against the limit of open files.
+_MAPPED_BYTES = 2**22
+
+
+def default_directory() -> Path:
+    """The place for a program's state in the XDG Base Directory Specification."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
+
+
+class StateFiles:
+    """Reads and writes a `StateHistory`; if the disk fails, it warns and the run goes on.
+
+    Args:
+        parent: The directory of --state.
+        run: Describes the run and the devices; others have another subdirectory.
+
+    Raises:
+        ConfigError: Another process uses the subdirectory.
+        OSError: It cannot be made.
+    """
+
+    def __init__(self, parent: Path, run: str) -> None:
+        self.directory = parent / sha256(run.encode()).hexdigest()[:16]
+        self.directory.mkdir(0o700, parents=True, exist_ok=True)  # moments tell of private data
+        self._handle = os.open(self.directory, os.O_RDONLY)
+        try:
+            fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            self.close()
+            reason = "another process has these devices' state there; must be another directory"
+            raise ConfigError(f"--state {parent}: {reason}") from error
+        self._vectors: dict[str, NDArray[Any]] = {}  # by the name of the file
+        self._names: dict[int, str] = {}  # by the id of such a vector
+        self._has_failed = False
+
+    def load(self) -> StateHistory:
+        """The history that was saved last; an empty one if there is none, or it is damaged."""
+        if (path := self.directory / _INDEX).exists():
+            try:
+                return StateHistory.from_json(json.loads(path.read_bytes()), self._read)
+            except (OSError, ValueError, KeyError, TypeError, EOFError) as error:
+                logger.warning("the state in %s is damaged and not used: %s", self.directory, error)
+        return StateHistory()
+
+    def stored(self, before: DeviceStates, after: DeviceStates) -> DeviceStates:
+        """Write the states that a round has changed; returns `after` with the written vectors."""
+
+        def written(vectors: StateVectors) -> StateVectors:
+            return {name: self._read(self._write(vector)) for name, vector in vectors.items()}
+
+        states = dict(after)
+        with suppress(OSError):  # `save` tries again, and warns
+            for device, state in after.items():
+                if state is not before.get(device):
+                    simulated = state.simulated and written(state.simulated)
+                    states[device] = DeviceState(
+                        written(state.estimator), written(state.attack), simulated
+                    )
+        return states
+
+    def save(self, history: StateHistory) -> None:
+        """Write a history, and delete the vectors that it no longer has."""
+        used = {_INDEX}
+
+        def name_of(vector: NDArray[Any]) -> str:
+            used.add(name := self._write(vector))
+            self._vectors[name], self._names[id(vector)] = vector, name
+            return name
+
+        try:
+            with self._new_file("draft") as file:
+                file.write(json.dumps(history.to_json(name_of)).encode())
+            (self.directory / "draft").replace(self.directory / _INDEX)
+            os.fsync(self._handle)
+            self._has_failed = False
+        except OSError as error:
+            if not self._has_failed:
+                warn_of_no_state(error)
+            self._has_failed = True
+            used.clear()  # an older history may have rounds that the server has since repeated
+        self._vectors = {name: each for name, each in self._vectors.items() if name in used}
+        self._names = {id(vector): name for name, vector in self._vectors.items()}
+        with suppress(OSError):
+            for path in self.directory.iterdir():
+                if path.name not in used:
+                    path.unlink()
+
+    def delete(self) -> None:
+        """Delete all files."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def close(self) -> None:
+        """Let other processes use the directory."""
+        os.close(self._handle)
+
+    def _write(self, vector: NDArray[Any]) -> str:
+        """The name of a vector's file, which is written unless it exists."""
+        if (name := self._names.get(id(vector))) is None:
+            with self._new_file(name := f"{uuid4().hex}.npy") as file:
+                np.save(file, vector, allow_pickle=False)
+        return name
+
+    def _read(self, name: str) -> NDArray[Any]:
+        if name not in self._vectors:
+            path = self.directory / name
+            vector = np.asarray(np.load(path, "r" if path.stat().st_size > _MAPPED_BYTES else None))
+            self._vectors[name], self._names[id(vector)] = vector, name
+        return self._vectors[name]
+
+    @contextmanager
+    def _new_file(self, name: str) -> Iterator[BinaryIO]:
+        with (self.directory / name).open("wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def warn_of_no_state(error: Exception) -> None:
+    """Log that the state is in memory only."""
+    logger.warning("a restart would lose the devices' state (%s); see --state", error)

@@ -1,0 +1,163 @@
+"""Runs of devices with an optimizer: the recipes against plain loops, attacks and audits."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from samples import draws, exchanging
+
+from comlad.attacks import ATTACKS
+from comlad.audit._commitments import state_digest
+from comlad.devices._local_steps import OptimizerSteps
+from comlad.estimators import TRAINED_ROUNDS
+from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.runs import Attendance
+from comlad.session import Simulation
+
+RECIPES = ["turns", "top-k", "all"]
+Q = 200
+
+
+def recipe(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
+    exchange: dict[str, Any] = {"coordinates": coordinates}
+    if coordinates != "all":
+        exchange["bits"] = 0.7
+    return prepare(read_experiment(exchanging(*assignments, exchange=exchange, **changes)))
+
+
+def attacked(coordinates: str, kind: str, *assignments: str, **changes: Any) -> Prepared:
+    attack = "devices.byzantine=[4]", f"attack.kind={kind}"
+    return recipe(coordinates, *attack, *assignments, **changes)
+
+
+def decoded(payload: Any) -> Any:
+    vector = np.zeros(Q)
+    if payload is not None:
+        payload.write_to(vector)
+    return vector
+
+
+def messages(prepared: Prepared, attendance: Sequence[Attendance] | None = None) -> list[Any]:
+    """The assignment of each round, and the decoded messages of shape (5, Q)."""
+    seen = []
+
+    def observe(assignment: Any, payloads: Any) -> None:
+        seen.append((assignment, np.array([*map(decoded, payloads)])))
+
+    finish(Simulation(prepared, attendance=attendance, observe=observe))
+    return seen
+
+
+def finish(simulation: Simulation) -> dict[str, Any]:
+    while not simulation.session.is_over:
+        simulation.record(simulation.run_round())
+    return simulation.session.summary("", 0, {})
+
+
+@pytest.mark.parametrize("coordinates", RECIPES)
+class TestEveryRecipe:
+    @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
+    def test_sends_what_a_plain_loop_does(self, coordinates: str, factor: int) -> None:
+        settings = f"attack.factor={factor}", "local.batch=99", "local.optimizer.warm_up=8"
+        prepared = attacked(
+            coordinates, "sign-flip", *settings, rounds=7, coding={"tasks": "fixed"}
+        )
+        attendance = [Attendance()] * 7
+        attendance[1], attendance[4] = Attendance(frozenset([4])), Attendance(rejected={4: "no"})
+        data, compressor = prepared.data.train, prepared.experiment.compressor
+        z, labels = (data[name][-data["sizes"][4] :] for name in ("features", "targets"))
+
+        kept = np.zeros(Q), np.zeros(Q), 0
+        for assignment, sent in messages(prepared, attendance):
+            (error, momentum, steps), w = kept, assignment.model
+            y = w - error if coordinates == "turns" else w
+            for _ in range(3):
+                gradient, steps = (z @ y - labels) @ z / len(z), steps + 1
+                momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))
+                y = y - 0.01 * min(steps / 8, 1) * momentum
+            change = w - y + (0.95 * error if coordinates == "top-k" else 0)
+            message = decoded(compressor.compress(change, draws(0, assignment.common_mask_key)))
+
+            assert sent[4] == pytest.approx(factor * message, rel=1e-6)
+            if assignment.round not in (1, 4):
+                kept = change - message, momentum, steps
+
+    def test_trains_and_resumes_to_the_same_bits(self, coordinates: str) -> None:
+        prepared = recipe(coordinates, "devices.per_round=4", "coding.load=2", rounds=6)
+        whole = Simulation(prepared)
+        for _ in range(3):
+            whole.record(whole.run_round())
+
+        summary = finish(Simulation(prepared, snapshot=whole.snapshot()))
+
+        assert summary["model_sha256"] == finish(whole)["model_sha256"]
+        assert summary["loss"]["final"] < summary["loss"]["initial"]
+
+    def test_audits_catch_the_byzantine_device_only(self, coordinates: str) -> None:
+        prepared = attacked(
+            coordinates, "sign-flip", "attack.factor=1.1", "audit.per_round=5", "audit.closing=0"
+        )
+
+        audit = finish(Simulation(prepared))["audit"]
+
+        assert [each["device"] for each in audit["caught"]] == [4]
+        vectors = 1 if coordinates == "all" else 2
+        assert audit["state_bytes"] == 2 * 4 * 8 * (vectors * Q + 1)  # rounds, devices, float64
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("unsent", 1e35), ("first_moment", 1e-9), (TRAINED_ROUNDS, -1e308)]
+)
+def test_a_forged_state_excuses_no_reply(name: str, value: float) -> None:
+    simulation = Simulation(recipe("turns", "audit.per_round=5"))
+    simulation.run_round()
+    audit: Any = simulation.run_round().audit
+    case, verdict = audit.verdicts[0]
+    forged = {**case.before, name: case.before[name] + value}
+    case = replace(case, before=forged, sent=case.sent._replace(before=state_digest(forged)))
+
+    assert not verdict.reason
+    assert audit._verifier.verify(case, 0.0).reason
+
+
+def test_a_rate_of_one_averages_the_models() -> None:
+    step = {"learning_rate": 1, "momentum": 0}
+    (first, sent), (second, _) = messages(recipe("all", step=step, rounds=2))
+
+    assert second.model == pytest.approx((first.model - sent).mean(axis=0))
+
+
+@pytest.mark.parametrize("coordinates", ["turns", "top-k"])
+class TestAttacks:
+    @pytest.mark.parametrize("kind", ATTACKS.builtin)
+    def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:
+        prepared = attacked(coordinates, kind, "local.steps=1", rounds=2)
+
+        assert finish(Simulation(prepared))["loss"]["final"] is not None
+
+    @pytest.mark.parametrize("kind", ["alie", "lone", "label-flip"])
+    def test_repeat_no_steps(self, coordinates: str, kind: str, monkeypatch: Any) -> None:
+        calls, train = list[object](), OptimizerSteps.train
+
+        def counted(*arguments: Any) -> Any:
+            calls.append(arguments)
+            return train(*arguments)
+
+        monkeypatch.setattr(OptimizerSteps, "train", counted)
+        messages(attacked(coordinates, kind))
+
+        assert len(calls) == 3 * 5
+
+    def test_lone_reverses_earlier_messages_with_the_median_norm(self, coordinates: str) -> None:
+        rounds = [sent for _, sent in messages(attacked(coordinates, "lone"))]
+
+        honest, lone = rounds[-1][:4], rounds[-1][4]
+        median = np.median(np.linalg.norm(honest, axis=1))
+        assert np.linalg.norm(lone) == pytest.approx(median, rel=0.02)
+        assert lone @ np.array(rounds)[:, :4].sum(axis=(0, 1)) < 0
+        if coordinates == "top-k":
+            assert not lone[honest.any(axis=0)].any()
+        else:
+            assert np.count_nonzero(lone) < 0.1 * np.count_nonzero(honest[0])

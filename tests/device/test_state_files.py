@@ -1,0 +1,87 @@
+"""The states of devices on the disk."""
+
+import errno
+import os
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from samples import exchanging, first_plan
+
+from comlad.devices import device_messages, local_group
+from comlad.errors import ConfigError
+from comlad.experiment import prepare, read_experiment
+from comlad.rounds import LastAccepted
+from comlad_device import _state_files
+from comlad_device._state_files import StateFiles
+
+PREPARED = prepare(read_experiment(exchanging("exchange.coordinates=all", "devices.count=1")))
+
+
+def replies(directory: Path, rounds: Iterable[int], run: str = "a run") -> list[bytes | None]:
+    """The replies of a new process, with a checkpoint after 2 rounds; None for a lost state."""
+    group, first = local_group(PREPARED), first_plan(PREPARED).assignment_for([0])
+    sent: list[bytes | None] = []
+    with closing(StateFiles(directory, run)) as files:
+        history = files.load()
+        for round in rounds:
+            assignment = replace(first, round=round, last_accepted=(LastAccepted(round),))
+            before, lost = history.states_before(assignment, group)
+            (payload,), after = device_messages(group, assignment, before)
+            history.add(assignment, group, before, files.stored(before, after), [2])
+            files.save(history)
+            sent.append(None if lost or payload is None else bytes(payload.value_bytes))
+    return sent
+
+
+@pytest.mark.parametrize("round", [8, 7, 2], ids=["next", "same", "checkpoint"])
+def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: Any) -> None:
+    whole = replies(tmp_path, range(9), "another run")
+    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    replies(tmp_path, range(8))
+
+    assert replies(tmp_path, range(round, 9)) == whole[round:]
+    assert None not in whole
+
+
+def test_keeps_three_states_and_those_of_checkpoints(tmp_path: Path) -> None:
+    replies(tmp_path, range(9))
+
+    assert len([*tmp_path.glob("*/*.npy")]) == 4 * 2  # the momentum and the number of rounds
+
+
+def test_uses_no_state_of_another_run(tmp_path: Path) -> None:
+    replies(tmp_path, range(2))
+
+    assert replies(tmp_path, [2], "another run") == [None]
+
+
+def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
+    replies(tmp_path, range(2))
+    os.truncate(next(tmp_path.glob("*/*.npy")), 130)
+
+    assert replies(tmp_path, [2]) == [None]
+    assert "damaged" in caplog.text
+
+
+def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    whole = replies(tmp_path, range(3))
+    monkeypatch.setattr(os, "fsync", fail)
+
+    assert replies(tmp_path, range(3)) == whole
+    assert caplog.text.count("a restart would lose") == 1
+    assert not any(tmp_path.glob("*/*"))
+
+
+def test_refuses_a_second_process(tmp_path: Path) -> None:
+    with (
+        closing(StateFiles(tmp_path, "a run")),
+        pytest.raises(ConfigError, match="another process"),
+    ):
+        replies(tmp_path, [0])

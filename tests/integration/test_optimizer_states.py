@@ -1,0 +1,85 @@
+"""Devices with an optimizer on a network, and their state over restarts."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import (
+    PATIENCE_S,
+    devices,
+    free_address,
+    run_comlad,
+    run_summary,
+    serving,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
+from parity import compare_engines, run_simulated
+from samples import exchanging
+
+from comlad.experiment import prepare, read_experiment
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
+    return run_simulated(prepare(read_experiment(tables)), directory / "whole")["model_sha256"]
+
+
+@pytest.mark.parametrize(
+    ("coordinates", "attack"), [("turns", "alie"), ("top-k", "lone"), ("all", "sign-flip")]
+)
+def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Path) -> None:
+    settings = f"exchange.coordinates={coordinates}", "devices.byzantine=1", f"attack.kind={attack}"
+
+    compare_engines(prepare(read_experiment(exchanging(*settings, rounds=5))), tmp_path, 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "setting"),
+    [
+        ("sgd", "exchange.coordinates=turns"),
+        ("sgd", "audit.per_round=1"),
+        pytest.param("adamw", "exchange.coordinates=turns", marks=pytest.mark.torch),
+    ],
+)
+def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_path: Path) -> None:
+    tables = exchanging(setting, rounds=150)
+    tables["devices"] = {"count": 3, "quorum": 3, "deadline_s": PATIENCE_S}
+    if kind == "adamw":
+        pytest.importorskip("torch")
+        tables["local"]["optimizer"] = {"kind": kind, "learning_rate": 1e-3, "warm_up": 200}
+    address, options = free_address(), ("--resume", "--checkpoint-every", 25)
+
+    with devices(address, 0):  # each process is killed at the end of its block
+        with serving(tables, tmp_path, *options, listen=address) as server:
+            with devices(address, "1-2"):
+                wait_until(lambda: server.rounds_closed() > 28, "a checkpoint")
+            with devices(address, "1-2"):
+                wait_until(lambda: server.rounds_closed() > 35, "further rounds")
+            assert server.rounds_closed() < 150
+        with serving(tables, tmp_path, *options, listen=address) as server, devices(address, "1-2"):
+            summary = server.finish()
+            wait_until(lambda: not any((tmp_path / "state/comlad").iterdir()), "no files")
+
+    assert "lost_states" not in summary
+    assert summary["model_sha256"] == undisturbed(tables, tmp_path)
+
+
+@pytest.mark.long
+def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> None:
+    tables = exchanging("devices.byzantine=1", "attack.kind=lone", rounds=8)
+    file, out = write_experiment_file(tmp_path, tables), tmp_path / "out"
+    run_summary(file, out, "--per-process", 4, "--set", "rounds=4")
+
+    done = run_comlad("run", file, "--out", out, "--per-process", 4, "--resume")
+
+    assert "without the devices' state" not in done.stderr
+    assert summary_in(out)["model_sha256"] == undisturbed(tables, tmp_path)
