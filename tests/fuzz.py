@@ -28,10 +28,11 @@ from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 from comlad.compression import ValueType
 from comlad.errors import MessageError, Status
 from comlad.experiment import Downlink, Prepared
-from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan
+from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.runs import ByteCount, Direction, Layer
+from comlad.session import simulate
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, Inbox, RoundDecoder, encode_ready
+from comlad.wire import Broadcast, Inbox, ModelCopy, RoundDecoder, encode_ready
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 
@@ -53,6 +54,7 @@ INDICES = ("auto", "seeded", "common")
 DOWNLINKS = (
     Downlink(),
     Downlink("float32"),
+    Downlink("float16", delta=True),
     Downlink("float64", delta=True),
     Downlink("float32", delta=True, permutation="own"),
 )
@@ -179,6 +181,33 @@ class Device:
         return "accepted"
 
 
+class UpdatedDevice:
+    """A device that has x_0 and is sent the updates of two rounds."""
+
+    name, event = "device", pb.TrainResponse
+    honest: list[Messages]
+
+    def __init__(self, compressor: Any, **downlink: Any) -> None:
+        self._prepared = prepared = _experiment(compressor, 100, downlink=downlink)
+        self._welcome = welcome_to(prepared, (4, 1))
+        _, (state, _), _ = simulate(prepared)
+        broadcast = Broadcast(plan_round(prepared, state), prepared.experiment.downlink)
+        self.plan = broadcast.plan_id
+        first = ModelCopy(self._welcome, prepared.objective).id
+        self.honest = [[round_to(broadcast, [4, 1], first)]]
+
+    def take(self, messages: Messages, rng: random.Random) -> str:
+        copy = ModelCopy(self._welcome, self._prepared.objective)
+        decoder = RoundDecoder(self._welcome, copy=copy)
+        for data in messages:
+            try:
+                plan = decoder.decode(data)
+            except MessageError as error:
+                return str(error)
+            assert not isinstance(plan, Assignment) or plan.model.shape == (100,)
+        return "accepted"
+
+
 def in_chunks(receiver: Receiver, data: bytes) -> Messages:
     """A message to that receiver, split into chunks."""
     chunks = [
@@ -216,6 +245,10 @@ class Fuzz:
             for name in ("auto float32", "seeded float32", "common float32", "long", "marina")
             for downlink in DOWNLINKS
         ]
+        common = {"kind": "random-sparsification", "keep": 9, "index": "common"}
+        for bits in (1, 2, 16):
+            devices += UpdatedDevice(common, bits=bits), UpdatedDevice(common, bits=bits, keep=7)
+            devices.append(UpdatedDevice({"kind": "identity"}, bits=bits))
         self._sides = [_Side(servers), _Side(devices)]
         self.outcomes = {side.name: Outcomes() for side in self._sides}
 

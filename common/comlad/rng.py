@@ -18,9 +18,11 @@ __all__ = [
     "Stream",
     "device_generator",
     "device_key",
+    "keyed_generator",
     "keyed_numbers",
     "restart",
     "run_generator",
+    "run_key",
 ]
 
 
@@ -40,6 +42,7 @@ class Stream(IntEnum):
     AUDIT = 10  # the replies that are audited, in one process only
     LAST_BITS = 11  # the changes of the model with which an audit measures rounding
     TURNS = 12  # the first coordinates of a mask in turns
+    DOWNLINK = 13  # the rounding of the model's change to 16 bits
 
 
 class Purpose(IntEnum):
@@ -57,13 +60,23 @@ def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:
     return Generator(Philox(SeedSequence(seed, spawn_key=(stream, round))))
 
 
+def run_key(seed: int, stream: Stream, round: int = 0) -> bytes:
+    """The 16 bytes with which `keyed_generator` draws what `run_generator` does."""
+    words = SeedSequence(seed, spawn_key=(stream, round)).generate_state(2, np.uint64)
+    return words.astype("<u8").tobytes()
+
+
+def keyed_generator(key: bytes) -> Generator:
+    """The generator of Philox4x64-10 with a key of 16 bytes."""
+    return Generator(Philox(_key(key)))  # type: ignore[arg-type]  # numpy's stubs
+
+
 def device_key(seed: int, device: int) -> bytes:
     """The 16 secret bytes that a device draws from; the server sends each device its own.
 
     With the seed a device would know the draws of all others, too.
     """
-    words = SeedSequence(seed, spawn_key=(Stream.DEVICE, device)).generate_state(2, np.uint64)
-    return words.astype("<u8").tobytes()
+    return run_key(seed, Stream.DEVICE, device)
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:

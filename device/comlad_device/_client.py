@@ -31,6 +31,8 @@ from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
+    ModelCopy,
+    ModelMismatchError,
     RoundDecoder,
     Welcome,
     decode_dataset,
@@ -97,6 +99,7 @@ class Client:
     _datasets: dict[bytes, Arrays] = field(default_factory=dict)  # by SHA-256, the latest only
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # kept, since it takes the time of a gradient
+    _model: ModelCopy | None = None  # with a compressed downlink
     _reporter: Reporter | None = None
     _history: StateHistory = field(default_factory=StateHistory)
     _committed: CommittedStates | None = None  # if audits need the estimator states
@@ -135,6 +138,8 @@ class Client:
                     connector.failed(f"{error.details()}{hint}")
                 except _UnknownStateError as error:
                     self._history = StateHistory()
+                    connector.failed(str(error))
+                except ModelMismatchError as error:
                     connector.failed(str(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
@@ -196,7 +201,7 @@ class Client:
         run = replace(welcome, rounds=0, evaluation_every=1)  # these may change in a resumed run
         if run != self._last_welcome:
             self._last_welcome, self._history = run, StateHistory()
-            self._own_data = self._arithmetic = None
+            self._own_data = self._arithmetic = self._model = None
             self._close_files()
             commits = welcome.audited and needs_commitments(welcome.estimator)
             self._committed = CommittedStates() if commits else None
@@ -210,6 +215,9 @@ class Client:
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.objective)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
+        if welcome.downlink_bits is not None:
+            self._model = self._model or ModelCopy(welcome, group.objective)
+            claims = claims._replace(model_id=self._model.id)
         await stream.write([encode_ready(*claims)])
         connector.admitted()
         ids = write_ids(welcome.devices)
@@ -223,7 +231,7 @@ class Client:
             self._load_history(welcome)
         if self.reports:
             self._reporter = Reporter(welcome, self._own_data.held_out)
-        return RoundDecoder(welcome, group.objective.dtype), group
+        return RoundDecoder(welcome, group.objective.dtype, self._model), group
 
     def _load_history(self, welcome: Welcome) -> None:
         """Continue from the states that an earlier process has saved for this run."""

@@ -231,6 +231,7 @@ class TrainingService:
                     is_alike = event is not None and event["event"] == "alike"
                     self._audits.admit(counts, is_alike=is_alike)
                 self._connections.claims.set_counts(stream.devices, counts)
+                stream.set_model(counts.model_id)
                 self._connections.set_ready(stream)
                 if counts.held_out:
                     receive = self._receive_with_reports

@@ -22,7 +22,8 @@ class Stream:
     """The server's end of a gRPC stream; writes in the background, so that no round waits for it.
 
     A newer round replaces an older one that is not yet sent completely: the device could not reply
-    to that in time.
+    to that in time. But not if the device takes updates of its model: it needs the older one for
+    these, and would never get a model that takes longer than a round.
 
     Args:
         devices: The ids of the process's devices, by slot.
@@ -53,8 +54,13 @@ class Stream:
         self._checkpoints: bytes | None = None
         self._next: tuple[Broadcast, Callable[[], ByteCount]] | None = None
         self._current: tuple[int, Iterator[tuple[bytes, bool]]] | None = None
-        self._sent: int | None = None  # the id of the last plan that was sent completely
+        self._sent: int | None = None  # the id of the last model that was sent completely
+        self._takes_updates = False
         self._writer: asyncio.Task[None] | None = None
+
+    def set_model(self, model_id: int | None) -> None:
+        """Note the model that the process has, as in `ReadyClaims`."""
+        self._sent, self._takes_updates = model_id, model_id is not None
 
     def send_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:
         """Send a round; replaces an older one that is not yet sent completely.
@@ -115,8 +121,9 @@ class Stream:
             self._writer = asyncio.create_task(self._write_all())
 
     def _begin_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:
-        messages = broadcast.messages(self.devices, self._sent, byte_count)
-        self._current, self._next = (broadcast.plan_id, messages), None
+        known = None if broadcast.has_updates and not self._takes_updates else self._sent
+        messages = broadcast.messages(self.devices, known, byte_count)
+        self._current, self._next = (broadcast.model_id, messages), None
 
     async def _write_all(self) -> None:
         """Write messages until none is left."""
@@ -127,13 +134,13 @@ class Stream:
                     message = self._queue.popleft()
                 elif self._checkpoints is not None:
                     message, self._checkpoints = self._checkpoints, None
-                elif self._next is not None:
+                elif self._next is not None and not (self._takes_updates and self._current):
                     self._begin_round(*self._next)
                 elif self._current is not None:
-                    plan_id, messages = self._current
+                    model_id, messages = self._current
                     message, is_last = next(messages)
                     if is_last:
-                        sent, self._current = plan_id, None
+                        sent, self._current = model_id, None
                         del messages  # may refer to the message, which is as large as the model
                 else:
                     return

@@ -4,8 +4,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from parity import compare_engines
+from loopback import loopback_server, run_on_loopback
+from parity import compare_engines, run_simulated
 from samples import small
+
+from comlad.experiment import Prepared
+from comlad.rounds import add_change
+from comlad_device._client import Client
 
 pytestmark = pytest.mark.integration
 
@@ -14,6 +19,7 @@ RUNS: dict[str, tuple[Any, dict[str, Any]]] = {
     "dense": ({"kind": "qsgd", "levels": 7}, {"model": "float32"}),
     "sparse": ([{"kind": "top-k", "keep": 5}, {"kind": "terngrad"}], {"delta": True}),
     "masked": (MASKED, {"model": "float32", "delta": True, "permutation": "own"}),
+    "updates": (MASKED | {"index": "common"}, {"bits": 2}),
 }
 
 
@@ -35,3 +41,45 @@ def test_gives_the_same_model_and_bytes(
     summary = compare_engines(prepared, tmp_path, 3)
 
     assert summary["faults"]["rejected"] == 0
+
+
+def with_updates(rounds: int) -> Prepared:
+    """Rounds wait for all devices; a model has 8,000 bytes, an update 266."""
+    return small(
+        rounds=rounds,
+        devices={"count": 5, "deadline_s": 60},
+        attack=None,
+        problem={"kind": "quadratic", "dimension": 1000},
+        compressor={"kind": "identity"},
+        downlink={"bits": 2},
+    )
+
+
+def test_a_device_with_a_wrong_model_is_sent_the_right_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = iter([1e-9])
+    monkeypatch.setattr(
+        "comlad.wire._model_copy.add_change",
+        lambda *given, **options: add_change(*given, **options) + next(errors, 0),
+    )
+
+    summary = run_on_loopback(with_updates(4), tmp_path / "wrong", per_process=5)
+
+    expected = run_simulated(with_updates(4), tmp_path / "right", per_process=5)
+    assert summary["model_sha256"] == expected["model_sha256"]
+    assert summary["bytes"]["down"]["payload"] == expected["bytes"]["down"]["payload"] + 8005
+
+
+def test_devices_keep_their_model_when_the_server_is_resumed(tmp_path: Path) -> None:
+    client = Client("", tuple(range(5)))
+
+    for rounds in (2, 4):
+        with loopback_server(with_updates(rounds), tmp_path, resume=True) as server:
+            client.server = server.address
+            server._start(client.run()).result(60)
+            summary = server.finish()
+
+    expected = run_simulated(with_updates(4), tmp_path / "simulated", per_process=5)
+    assert summary["model_sha256"] == expected["model_sha256"]
+    assert summary["bytes"]["down"]["payload"] == 3 * 266 + 4 * 5  # with the permutations

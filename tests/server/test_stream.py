@@ -1,11 +1,12 @@
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import numpy as np
 from reply_samples import messages_to
 
 from comlad.experiment import Downlink
-from comlad.rounds import RoundPlan
+from comlad.rounds import RoundPlan, SentModel
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, encode_checkpoints
@@ -38,6 +39,11 @@ class Peer:
 
 def broadcast(plan_id: int, dimension: int = Q, base: RoundPlan | None = None) -> Broadcast:
     return Broadcast(plan(plan_id, dimension), Downlink(delta=base is not None), base)
+
+
+def with_updates(plan_id: int, dimension: int = Q) -> Broadcast:
+    whole = plan(plan_id, dimension)
+    return Broadcast(replace(whole, sent=SentModel(whole.model, 7)), Downlink(bits=2))
 
 
 def plan(plan_id: int, dimension: int = Q) -> RoundPlan:
@@ -80,8 +86,32 @@ def test_drops_a_half_sent_round_for_a_newer_one() -> None:
     run(scene)
 
     whole = ByteCount(1)
-    broadcast(2).count_simulated([(0,)], [], whole)
+    broadcast(2).count_simulated([(0,)], {}, whole)
     assert second.totals() == whole.totals()
+
+
+def test_finishes_a_half_sent_model_for_a_device_that_takes_updates() -> None:
+    async def scene(stream: Stream, peer: Peer) -> None:
+        stream.set_model(0)
+        stream.send_round(with_updates(1), lambda: counted)
+        await peer.take(1)
+        stream.send_round(with_updates(2), lambda: counted)
+        *_, end, newer = responses(await peer.take(MESSAGES))
+
+        assert end.chunk.last
+        assert (newer.round.plan_id, newer.round.model_updates.base_id) == (2, 7)
+
+    run(scene)
+
+
+def test_sends_whole_models_to_a_device_that_takes_no_updates() -> None:
+    async def scene(stream: Stream, peer: Peer) -> None:
+        for plan_id in (1, 2):
+            stream.send_round(with_updates(plan_id, 10), lambda: counted)
+
+            assert responses(await peer.take(1))[0].round.model_float64
+
+    run(scene)
 
 
 def test_sends_small_messages_between_chunks() -> None:

@@ -12,6 +12,7 @@ from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, Preserved
 from comlad.config import require
 from comlad.errors import MessageError
+from comlad.memory import recycled
 
 _Floats = NDArray[np.float32]
 _Bytes = NDArray[np.uint8]
@@ -99,7 +100,7 @@ class ChunkQuantization:
         return 8 * self._scale_bytes(dimension) + dimension * self.values
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
-        """A and s in the bytes of a valid payload, a row for each chunk; with 1 bit only a."""
+        """The scales a and s of a valid payload, a row for each chunk; with 1 bit only a."""
         codes = np.frombuffer(values, "<u2", self._scale_bytes(dimension) // 2)
         return _as_floats(codes).reshape(-(-dimension // self.chunk), -1)
 
@@ -138,14 +139,14 @@ class ChunkQuantization:
     @np.errstate(all="ignore")  # the server rejects values that are not finite
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
         """±a ± j s. Both products are exact, so that a fused multiply-add gives the same bits."""
-        vector, (signs, levels) = np.empty(dimension, np.float32), _tables(self.values)
+        vector, (signs, levels) = recycled(dimension, np.float32), _tables(self.values)
         for chunks, scales, packed in self._blocks(vector, data):
             floats, rows = _as_floats(scales), packed.astype(np.intp)
             np.multiply(_look_up(signs, rows, chunks), floats[:, :1], out=chunks)
             if self.values > 1:
                 steps = _look_up(levels, rows, chunks)
                 steps *= floats[:, 1:]
-                chunks += steps  # noqa: PLW2901
+                chunks += steps  # noqa: PLW2901  # in place
         return vector
 
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cache
 from math import comb
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from comlad.aggregation import (
     is_sample_count,
     tolerated_count,
 )
+from comlad.compression import ChunkQuantization, Compressor, Identity, TopK
 from comlad.config import invalid, require
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Stream, run_generator
@@ -208,18 +209,50 @@ class Downlink:
 
     Args:
         model: The type of x_t in a broadcast (default: that of the gradients, which is float64, or
-            float32 for a neural network). With "float32", half the bytes, devices compute their
-            gradients at the rounded model; the server updates the exact one.
+            float32 for a neural network). With a shorter one, "float32" or "float16" (up to
+            65 504), devices compute at the rounded model; the server updates the exact one.
         delta: Whether a device that has the previous model is sent only the coordinates that
             changed, if that is shorter. Lossless.
         permutation: "broadcast": every device is sent p_t, as in LAD. "own": a device is sent
             only its own d subsets; a Byzantine one can then still compute every gradient, but not
             the coded vectors of the others.
+        bits: 1, 2, 4, 8, 16 or 32: devices keep a model w and are sent x_t − w with so many bits a
+            value, only in the coordinates that the step has changed if that is shorter.
+        keep: With `bits`: so many of the largest coordinates of x_t − w are sent instead; a
+            number, or a fraction of Q.
     """
 
-    model: Literal["float64", "float32"] | None = None
+    model: Literal["float64", "float32", "float16"] | None = None
     delta: bool = False
     permutation: Literal["broadcast", "own"] = "broadcast"
+    bits: int | None = None
+    keep: int | float | None = None
+
+    def __post_init__(self) -> None:
+        if self.bits is None:
+            require(self.keep is None, "keep", self.keep, "must be left out without bits")
+            return
+        require(
+            self.bits in (1, 2, 4, 8, 16, 32), "bits", self.bits, "must be 1, 2, 4, 8, 16 or 32"
+        )
+        requirement = "must be left out with bits, which says how the model is sent"
+        require(self.model is None, "model", self.model, requirement)
+        require(not self.delta, "delta", self.delta, requirement)
+
+    def check(self, dimension: int, dtype: np.dtype[Any]) -> None:
+        """Raise ConfigError unless a model of this length and type can be sent so."""
+        requirement = "must be float32, as the gradients of this problem, or float16"
+        require(dtype == np.float64 or self.model != "float64", "model", self.model, requirement)
+        if self.keep is not None:
+            TopK(self.keep).check(dimension)
+
+    @property
+    def quantizer(self) -> Compressor:
+        """The compressor of the values of x_t − w; needs `bits`."""
+        assert self.bits is not None
+        if self.bits <= 8:
+            return ChunkQuantization(self.bits)
+        return Identity("bfloat16" if self.bits == 16 else "float32")
 
 
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:

@@ -30,7 +30,7 @@ from comlad.compression import (
     matches_its_bytes,
     preserved_structure,
 )
-from comlad.config import error_context, invalid, require
+from comlad.config import error_context, require
 from comlad.datasets import (
     SampleData,
     describe_data,
@@ -293,9 +293,8 @@ def prepare(experiment: Experiment) -> Prepared:
     if isinstance(compressor, Identity):
         compressor = compressor.with_type(coded_dtype(coding, objective.dtype))
     width = coding.width(objective.dimension)
-    requirement = "must be float32, as the gradients of this problem"
-    if objective.dtype == np.float32 and experiment.downlink.model == "float64":
-        raise invalid("[downlink] model", "float64", requirement)
+    with error_context("[downlink]"):
+        experiment.downlink.check(objective.dimension, objective.dtype)
     with error_context("[compressor]"):
         compressor.check(width)
         if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):

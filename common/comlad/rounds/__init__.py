@@ -10,6 +10,7 @@ The result is bit-identical for the same inputs, in whichever order replies arri
 """
 
 from comlad.rounds._close import Outcome, close_round, update_norm
+from comlad.rounds._downlink import MAX_UPDATES, SentModel, add_change, model_checksum
 from comlad.rounds._plan import (
     MASK_KEY_BYTES,
     Assignment,
@@ -28,19 +29,23 @@ from comlad.rounds._weights import first_samples, weight_shortfall
 
 __all__ = [
     "MASK_KEY_BYTES",
+    "MAX_UPDATES",
     "Assignment",
     "LastAccepted",
     "Outcome",
     "Replies",
     "ReplyCount",
     "RoundPlan",
+    "SentModel",
     "ServerState",
+    "add_change",
     "close_round",
     "compressors_for",
     "draw_tasks",
     "first_samples",
     "initial_state",
     "largest_workable",
+    "model_checksum",
     "plan_round",
     "quorum_shortfall",
     "split_keys",

@@ -19,6 +19,7 @@ from comlad.estimators import (
     is_stateful,
 )
 from comlad.rng import Stream, run_generator
+from comlad.rounds._downlink import next_sent
 from comlad.rounds._plan import LastAccepted, ServerState
 from comlad.rounds._quorum import expected_byzantine, skip_reason
 from comlad.rounds._replies import Replies
@@ -86,6 +87,9 @@ def close_round(
         return closing.skipped("the new model or the step's state would not be finite")
     if columns is not None:
         model = _with_values(state.model.copy(), columns, model)
+    sent, mask_key = state.sent, replies.plan.common_mask_key
+    if sent is not None:
+        sent = next_sent(prepared, sent, (state.model, model), state.round, mask_key)
     new_state = ServerState(
         round=state.round + 1,
         model=model,
@@ -95,6 +99,7 @@ def close_round(
         decoder_state=closing.decoder_state,
         step_state=step_state,
         samples=state.samples,
+        sent=sent,
     )
     return new_state, closing.outcome
 

@@ -14,9 +14,12 @@ from comlad.compression import Compressor, Turns, chain_stages, mask_scope
 from comlad.estimators import Estimator, StateVectors, keeps_device_state
 from comlad.experiment import Prepared, read_start, uncompressed
 from comlad.rng import Stream, run_generator
+from comlad.rounds._downlink import SentModel, model_checksum
 from comlad.steps import StepState
 
 MASK_KEY_BYTES = 16
+# Rounds between two checksums of w, each of which takes longer than to decode a sparse update.
+_CHECKSUM_EVERY = 16
 
 
 class LastAccepted(NamedTuple):
@@ -49,6 +52,7 @@ class ServerState:
         step_state: What the step keeps between rounds, such as its momentum.
         samples: By device id, the first number of samples that it stated, or the size of its subset
             of the server's data; empty unless vectors are weighted by them.
+        sent: w_t, the model of the devices; None without [downlink] bits.
     """
 
     round: int
@@ -59,6 +63,7 @@ class ServerState:
     decoder_state: Mapping[str, NDArray[np.generic]] = field(default_factory=dict)
     step_state: StepState = field(default_factory=dict)
     samples: Mapping[int, int] = field(default_factory=dict)
+    sent: SentModel | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -116,9 +121,13 @@ class RoundPlan(_Plan):
 
     Args:
         participants: The ids of the devices that take part, ascending; None: all.
+        sent: The model with its id and its latest updates; None without [downlink] bits.
+        checksum: The `model_checksum` with which devices compare their copy; None: they do not.
     """
 
     participants: tuple[int, ...] | None = None
+    sent: SentModel | None = None
+    checksum: int | None = None
 
     def slots_for(self, devices: Sequence[int]) -> tuple[int, ...] | None:
         """Which of a process's devices take part, by slot; None: all."""
@@ -160,7 +169,8 @@ def initial_state(prepared: Prepared) -> ServerState:
     else:
         model = read_start(experiment.start_from, objective.dimension, objective.dtype)
     model = model.astype(objective.dtype, copy=False)
-    return ServerState(0, model, samples=prepared.samples if prepared.data.train else {})
+    sent = None if experiment.downlink.bits is None else SentModel.first(model)
+    return ServerState(0, model, sent=sent, samples=prepared.samples if prepared.data.train else {})
 
 
 def plan_round(
@@ -188,10 +198,14 @@ def plan_round(
         last_accepted = tuple(map(accepted.get, range(devices), repeat(LastAccepted())))
     chance = experiment.estimator.full_round_probability
     subsets_only = experiment.downlink.permutation == "own"
+    sent, checksum = state.sent, None
+    # An audit would take a device with another model for a Byzantine one.
+    if sent is not None and (state.round % _CHECKSUM_EVERY == 1 or experiment.audit is not None):
+        checksum = model_checksum(sent.model)
     return RoundPlan(
         round=state.round,
         plan_id=plan_id,
-        model=_model_as_sent(prepared, state.model),
+        model=_model_as_sent(prepared, state.model) if sent is None else sent.model,
         permutation=None if subsets_only else permutation,
         tasks=tasks,
         subsets=experiment.coding.subsets(tasks, permutation) if subsets_only else None,
@@ -201,6 +215,8 @@ def plan_round(
         full_round=chance > 0 and (not accepted or bool(rng.random() < chance)),
         last_accepted=last_accepted,
         participants=participants,
+        sent=sent,
+        checksum=checksum,
     )
 
 
@@ -234,9 +250,9 @@ def split_keys(data: bytes) -> tuple[bytes, ...]:
 
 
 def _model_as_sent(prepared: Prepared, model: NDArray[np.float64]) -> NDArray[Any]:
-    """x_t, rounded to float32 if it is sent so; values beyond its range become the largest one."""
-    dtype = prepared.objective.dtype
-    if prepared.experiment.downlink.model != "float32" or dtype == np.float32:
+    """x_t, rounded to the type in which it is sent; values beyond its range become the largest."""
+    kind = prepared.experiment.downlink.model
+    if kind is None or model.dtype == kind:
         return model
-    largest = float(np.finfo(np.float32).max)
-    return model.clip(-largest, largest).astype(np.float32).astype(dtype, copy=False)
+    largest = float(np.finfo(kind).max)
+    return model.clip(-largest, largest).astype(kind).astype(model.dtype)

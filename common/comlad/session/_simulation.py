@@ -65,7 +65,10 @@ class Simulation:
         self._gone: set[int] = set()  # devices that audits have excluded
         # The rounds of a recorded run did close, even if below the quorum.
         self._may_close = attendance is not None or devices.skips_rounds
-        self._sent: Sequence[tuple[int, ...]] = ()  # the processes that got the last plan
+        downlink = prepared.experiment.downlink
+        self._sends_changes = downlink.delta or downlink.bits is not None
+        # The `Broadcast.model_id` of the model that each process has.
+        self._models = dict.fromkeys(self._processes, _known_model(prepared, self.session.state))
         # The number of recorded rounds; None while one is being recorded.
         self.recorded: int | None = self.session.state.round
 
@@ -174,9 +177,20 @@ class Simulation:
         processes: Sequence[tuple[int, ...]] = self._processes
         if opened.plan.participants is not None:
             processes = [devices for devices in processes if opened.plan.slots_for(devices) != ()]
-        opened.broadcast.count_simulated(processes, self._sent, opened.byte_count)
+        opened.broadcast.count_simulated(processes, self._models, opened.byte_count)
         opened.inbox.receive_simulated(processes, payloads)
-        self._sent = processes
+        if self._sends_changes:
+            self._models |= dict.fromkeys(processes, opened.broadcast.model_id)
+
+
+def _known_model(prepared: Prepared, state: ServerState) -> int | None:
+    """The id of the model with which all devices join: x_0, or that of the round before."""
+    sent, experiment = state.sent, prepared.experiment
+    if sent is None:
+        return None
+    if not state.round:
+        return sent.id if experiment.start_from is None else None
+    return sent.updates[-1].base if sent.updates and experiment.devices.per_round is None else None
 
 
 def simulate(

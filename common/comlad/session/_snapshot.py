@@ -12,7 +12,7 @@ from comlad.devices import DeviceState, DeviceStates
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.experiment import Experiment, Prepared, write_experiment
-from comlad.rounds import LastAccepted, ServerState
+from comlad.rounds import LastAccepted, SentModel, ServerState
 from comlad.runs import Totals
 
 Arrays = Mapping[str, NDArray[np.generic]]
@@ -31,7 +31,8 @@ class Snapshot:
         arrays: By path: "model", "aggregate", "last_accepted" (rows of device id, next round and
             checksum), "samples" (rows of device id and number), "decoder/NAME", "step/NAME",
             "estimators/DEVICE/NAME" (kept at the server), and for devices in the same process
-            "devices/DEVICE/FIELD/NAME", with the fields of `DeviceState`; "audit/last_model".
+            "devices/DEVICE/FIELD/NAME", with the fields of `DeviceState`; "audit/last_model";
+            "downlink/NAME", as in `SentModel.to_arrays`.
         summary: The "initial" metrics, the "totals" of the rounds and the "audit" ledger, as JSON.
     """
 
@@ -57,6 +58,8 @@ class Snapshot:
             arrays["aggregate"] = state.aggregate
         arrays |= {f"decoder/{name}": array for name, array in state.decoder_state.items()}
         arrays |= {f"step/{name}": array for name, array in state.step_state.items()}
+        if state.sent is not None:
+            arrays |= {f"downlink/{name}": array for name, array in state.sent.to_arrays().items()}
         if state.samples:
             arrays["samples"] = np.array(sorted(state.samples.items()), np.int64)
         if state.last_accepted:
@@ -86,6 +89,9 @@ class Snapshot:
             device, _, name = path.partition("/")
             estimator_states.setdefault(int(device), {})[name] = array
         rows = self.arrays.get("last_accepted")
+        sent = None
+        if prepared.experiment.downlink.bits is not None:
+            sent = SentModel.from_arrays(self._under("downlink/"), model)
         return ServerState(
             round=self.round,
             model=model,
@@ -98,6 +104,7 @@ class Snapshot:
             decoder_state=self._under("decoder/"),
             step_state=self._under("step/"),
             samples=dict(self.arrays["samples"].tolist()) if "samples" in self.arrays else {},
+            sent=sent,
         )
 
     def totals(self) -> Totals:

@@ -36,6 +36,7 @@ from comlad.wire._control import (
     parse_response,
 )
 from comlad.wire._inbox import Inbox
+from comlad.wire._model_copy import ModelCopy, ModelMismatchError
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad.wire._reports import encode_report, is_report, parse_report
 from comlad.wire._round_decoder import RoundDecoder
@@ -57,6 +58,8 @@ __all__ = [
     "DatasetDigest",
     "EncodedDataset",
     "Inbox",
+    "ModelCopy",
+    "ModelMismatchError",
     "ReadyClaims",
     "RoundDecoder",
     "Welcome",

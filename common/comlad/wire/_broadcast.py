@@ -6,7 +6,7 @@ of a stream's own devices follow. Protobuf allows fields in any order, so that t
 together are one Round. They are kept as a list of pieces, one of them a view of the model.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ _Stream = tuple[int, ...]
 _CHECKSUM_BYTES = 4
 # The field of the model, by its type.
 MODEL_FIELDS = {
+    "float16": pb.Round.MODEL_FLOAT16_FIELD_NUMBER,
     "float32": pb.Round.MODEL_FLOAT32_FIELD_NUMBER,
     "float64": pb.Round.MODEL_FLOAT64_FIELD_NUMBER,
 }
@@ -47,6 +48,8 @@ class _Encoded(NamedTuple):
 class Broadcast:
     """The messages of a round for each stream.
 
+    With [downlink] bits, a stream that has one of the latest models gets the updates since then.
+
     Args:
         plan: The round's; its model must not change until all messages are made.
         downlink: The [downlink] table.
@@ -57,14 +60,19 @@ class Broadcast:
     def __init__(
         self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
     ) -> None:
-        self.plan_id = plan.plan_id
+        self.plan_id, sent = plan.plan_id, plan.sent
+        self.model_id = plan.plan_id if sent is None else sent.id
+        self.has_updates = sent is not None
+        self._bases: list[int | None] = []  # the models from which updates lead to this one
+        if sent is not None:
+            self._bases = [*(update.base for update in sent.updates), sent.id]
         self._plan = plan
         self._full = _encode_shared(plan, downlink)
-        self._change, self._previous_id = self._full, None
+        self._changes: dict[int | None, _Encoded] = {}  # by the model that they change
         if previous is not None and downlink.delta:
             change = _encode_shared(plan, downlink, previous)
             if total_size(change.pieces) < total_size(self._full.pieces):
-                self._change, self._previous_id = change, previous.plan_id
+                self._changes[previous.plan_id] = change
         self._own_payload, self._own_sizes = _own_bytes(plan)
 
     def messages(
@@ -74,14 +82,20 @@ class Broadcast:
 
         Args:
             stream: The stream.
-            last_sent: The id of the last plan that was sent completely on it.
+            last_sent: The `model_id` of the model that its process has.
             byte_count: Returns the byte count to which a message is added. It is called for each
                 chunk, since the next round may open before all are sent.
         """
-        shared = self._change if last_sent == self._previous_id else self._full
+        shared = self._shared_for(last_sent)
         for pieces, payload, parts in self._encode(shared, stream):
             byte_count().add_message(Direction.DOWN, [stream], total_size(pieces), payload, parts)
             yield b"".join(pieces), bool(parts)
+
+    def _shared_for(self, last_sent: int | None) -> _Encoded:
+        """The part for all devices that have this model."""
+        if last_sent in self._bases and last_sent not in self._changes:
+            self._changes[last_sent] = _encode_updates(self._plan, self._bases.index(last_sent))
+        return self._changes.get(last_sent, self._full)
 
     def _encode(self, shared: _Encoded, stream: _Stream) -> Iterator[_Encoded]:
         """The message for a stream, or its chunks, of which only the last one has `parts`."""
@@ -103,13 +117,18 @@ class Broadcast:
             yield _Encoded(pieces, max(payload, 0), parts if end >= size else ())
 
     def count_simulated(
-        self, streams: Sequence[_Stream], with_previous: Sequence[_Stream], byte_count: ByteCount
+        self,
+        streams: Sequence[_Stream],
+        models: Mapping[_Stream, int | None],
+        byte_count: ByteCount,
     ) -> None:
-        """Count the bytes of `messages` for streams, of which some have the previous plan."""
+        """Count the bytes of `messages` for streams, whose processes have these models."""
         groups = [(self._full, streams)]
-        if self._change is not self._full:
-            known = set(with_previous).intersection(streams)
-            groups = [(self._change, [*known]), (self._full, [*set(streams) - known])]
+        if self._changes or self.has_updates:
+            by_model: dict[int | None, list[_Stream]] = {}
+            for stream in streams:
+                by_model.setdefault(models.get(stream), []).append(stream)
+            groups = [(self._shared_for(model), group) for model, group in by_model.items()]
         for shared, group in groups:
             for alike in alike_streams(group, self._own_sizes):
                 for pieces, payload, parts in self._encode(shared, alike[0]):
@@ -120,16 +139,8 @@ class Broadcast:
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
     """The part of a Round for all devices; with `base`, only the changes of that plan's model."""
     kind = downlink.model or f"float{8 * plan.model.itemsize}"
-    model = np.ascontiguousarray(plan.model, "<f4" if kind == "float32" else "<f8")
-    message = pb.Round(
-        round=plan.round,
-        plan_id=plan.plan_id,
-        common_mask_key=plan.common_mask_key,
-        full_round=plan.full_round,
-    )
-    if plan.permutation is not None:
-        message.permutation = plan.permutation.astype(index_type(len(plan.tasks))).tobytes()
-    payload = len(plan.common_mask_key) + len(message.permutation)
+    model = np.ascontiguousarray(plan.model, np.dtype(kind).newbyteorder("<"))
+    message, payload = _without_model(plan)
     if base is None:
         # With the model first, its offset in a message of 16 KiB to 2 MiB is 8, so that a device
         # can use it where it is.
@@ -141,6 +152,37 @@ def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None =
     message.model_change.base_plan_id, message.model_change.indices = base.plan_id, indices
     setattr(message.model_change, kind, values)
     return _Encoded([message.SerializeToString()], payload + len(values) + len(indices))
+
+
+def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
+    """The same part with the plan's updates from this one on, whose bytes are not copied."""
+    assert plan.sent is not None
+    (message, payload), updates = _without_model(plan), plan.sent.updates[first:]
+    base = updates[0].base if updates else plan.sent.id
+    pieces: list[Buffer] = [pb.ModelUpdates(base_id=base, crc32=plan.checksum).SerializeToString()]
+    for update in updates:
+        fields = as_field(pb.ModelUpdate.VALUES_FIELD_NUMBER, [update.values])
+        if update.indices:
+            fields += as_field(pb.ModelUpdate.INDICES_FIELD_NUMBER, [update.indices])
+        rest = pb.ModelUpdate(count=update.kept, mask_key=update.mask_key).SerializeToString()
+        pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, [*fields, rest])
+        payload += update.payload_bytes
+    field = as_field(pb.Round.MODEL_UPDATES_FIELD_NUMBER, pieces)
+    return _Encoded([*field, message.SerializeToString()], payload)
+
+
+def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
+    """The other fields for all devices, and their payload."""
+    message = pb.Round(
+        round=plan.round,
+        plan_id=plan.plan_id,
+        common_mask_key=plan.common_mask_key,
+        full_round=plan.full_round,
+        model_id=0 if plan.sent is None else plan.sent.id,
+    )
+    if plan.permutation is not None:
+        message.permutation = plan.permutation.astype(index_type(len(plan.tasks))).tobytes()
+    return message, len(plan.common_mask_key) + len(message.permutation)
 
 
 def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:

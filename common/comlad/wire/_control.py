@@ -31,6 +31,7 @@ class ReadyClaims(NamedTuple):
         scales: Of the open columns; None for a device that states none.
         arithmetic: That of their process.
         audited: Whether they compute their replies so that audits can repeat them.
+        model_id: That of their copy of the model, or 0; None if they take no updates of it.
     """
 
     samples: tuple[int, ...] = ()
@@ -38,6 +39,7 @@ class ReadyClaims(NamedTuple):
     scales: tuple[Scales | None, ...] = ()
     arithmetic: Arithmetic = Arithmetic()
     audited: bool = False
+    model_id: int | None = None
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
@@ -131,6 +133,8 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
         raise MessageError(f"{size} bytes as Ready.arithmetic_sha256: must be 32, or none")
     arithmetic = Arithmetic(ready.arithmetic_sha256, ready.build)
     counts = ReadyClaims(tuple(ready.samples), tuple(ready.held_out), (), arithmetic, ready.audited)
+    if ready.HasField("model_id"):
+        counts = counts._replace(model_id=ready.model_id)
     needs_samples = needs_samples or bool(counts.held_out)
     for name, of_slots, is_needed in (
         ("samples", counts.samples, needs_samples),
@@ -162,14 +166,15 @@ def encode_join(devices: Sequence[int]) -> bytes:
     return pb.TrainRequest(join=pb.Join(device_ids=devices, protocol=PROTOCOL)).SerializeToString()
 
 
-def encode_ready(
+def encode_ready(  # noqa: PLR0917  # the fields of `ReadyClaims`
     samples: Iterable[int] = (),
     held_out: Iterable[int] = (),
     scales: Iterable[Scales | None] = (),
     arithmetic: Arithmetic | None = None,
     audited: bool = False,
+    model_id: int | None = None,
 ) -> bytes:
-    ready = pb.Ready(samples=samples, held_out=held_out, audited=audited)
+    ready = pb.Ready(samples=samples, held_out=held_out, model_id=model_id, audited=audited)
     if arithmetic is not None:
         ready.arithmetic_sha256, ready.build = arithmetic.fingerprint, arithmetic.build
     ready.scales.extend(np.array(each or (), "<f8").tobytes() for each in scales)

@@ -16,6 +16,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Download
 from comlad.wire._control import parse_response
+from comlad.wire._model_copy import ModelCopy
 from comlad.wire._pieces import field_head
 from comlad.wire._welcome import Welcome
 
@@ -24,7 +25,7 @@ Event = Assignment | pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.Finish
 _Model = NDArray[Any]
 
 # The types in which models are sent.
-_TYPES: dict[str, np.dtype[Any]] = {"float64": np.dtype("<f8"), "float32": np.dtype("<f4")}
+_TYPES: dict[str, np.dtype[Any]] = {f"float{8 * size}": np.dtype(f"<f{size}") for size in (8, 4, 2)}
 _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
 # Larger than the tag and length of a Round.
 _HEAD_BYTES = 12
@@ -36,9 +37,13 @@ class RoundDecoder:
     Args:
         welcome: The Welcome of the stream.
         dtype: The type of the problem's gradients, which models get.
+        copy: The model that Ready has named, in a run with [downlink] bits.
     """
 
-    def __init__(self, welcome: Welcome, dtype: DTypeLike = np.float64) -> None:
+    def __init__(
+        self, welcome: Welcome, dtype: DTypeLike = np.float64, copy: ModelCopy | None = None
+    ) -> None:
+        self._copy = copy
         self._dimension, self._dtype = welcome.dimension, np.dtype(dtype)
         self._device_count, self._devices = welcome.device_count, len(welcome.devices)
         first_task, in_order = np.zeros(1, np.intp), np.arange(welcome.device_count)
@@ -79,6 +84,8 @@ class RoundDecoder:
         match message:
             case pb.Round():
                 self._previous = self._decode_round(message, model)
+                if self._copy is not None:
+                    self._copy.keep(self._previous.model, message)
                 return self._previous
             case pb.Rejection() | pb.Checkpoints() | pb.StateRequest() | pb.Finished():
                 return message
@@ -158,6 +165,12 @@ class RoundDecoder:
         match message.WhichOneof("model"):
             case "model_change":
                 return self._changed_model(message.model_change)
+            case "model_updates":
+                if self._copy is None:
+                    raise MessageError("updates of a model that Ready has not named")
+                return self._copy.updated(message.model_updates)
+            case "model_float16":
+                data, dtype = message.model_float16, _TYPES["float16"]
             case "model_float32":
                 data, dtype = message.model_float32, _TYPES["float32"]
             case _:

@@ -23,10 +23,10 @@ from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
 from comlad.devices import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Local, Prepared
+from comlad.experiment import Downlink, Local, Prepared
 from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Objective, Problem
 from comlad.registry import Registry
-from comlad.rng import device_key
+from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response
@@ -54,6 +54,8 @@ class Welcome:
         local: The steps that a device makes in a round.
         evaluation_every: Rounds between two models that the server evaluates.
         audited: Whether the server computes replies again.
+        downlink_bits: [downlink] bits; None: the server sends no updates of the model.
+        initial_key: The random key from which the problem computes x_0; empty if there is none.
         token: Names the stream in other calls; is no part of the experiment, and not compared.
     """
 
@@ -72,6 +74,8 @@ class Welcome:
     local: Local = field(default_factory=Local)
     evaluation_every: int = 1
     audited: bool = False
+    downlink_bits: int | None = None
+    initial_key: bytes = b""
     token: bytes = field(default=b"", compare=False, repr=False)
 
     def group(
@@ -177,6 +181,10 @@ def encode_welcome(
         token=token,
         audited=experiment.audit is not None,
     )
+    if experiment.downlink.bits is not None:
+        welcome.downlink_bits = experiment.downlink.bits
+        if experiment.start_from is None:
+            welcome.initial_key = run_key(experiment.seed, Stream.INITIAL)
     return pb.TrainResponse(welcome=welcome).SerializeToString()
 
 
@@ -217,6 +225,8 @@ def decode_welcome(
         batch=message.batch or None,
         local=_local(message),
         evaluation_every=max(message.evaluation_every, 1),
+        downlink_bits=_downlink_bits(message),
+        initial_key=message.initial_key,
         token=message.token,
         audited=message.audited,
     )
@@ -276,6 +286,15 @@ def _local(message: pb.Welcome) -> Local:
         return read_fields(Local, {"steps": steps.count, "optimizer": json.loads(steps.optimizer)})
     except (ConfigError, ValueError, RecursionError) as error:
         raise MessageError(f"the server's local steps: {error}") from error
+
+
+def _downlink_bits(message: pb.Welcome) -> int | None:
+    if (size := len(message.initial_key)) not in (0, 16):
+        raise MessageError(f"{size} bytes as Welcome.initial_key: must be 16, or none")
+    try:
+        return Downlink(bits=message.downlink_bits or None).bits
+    except ConfigError as error:
+        raise MessageError(f"the server's downlink: {error}") from error
 
 
 def _compressor(message: pb.Welcome, code: Sequence[Path]) -> Compressor:

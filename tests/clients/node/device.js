@@ -150,6 +150,7 @@ function compress({ kind, parameters }, vector, key) {
 
 function replyTo(round, { device_count: N, coding, compressors }, gradient) {
   if (round.model === 'model_change') throw new Error('not supported: changes of the model');
+  if (round.model === 'model_float16') throw new Error('not supported: a model in float16');
   const { load } = JSON.parse(coding.parameters);
   const x = round.model === 'model_float32'
     ? read(Float32Array, round.model_float32) : read(Float64Array, round.model_float64);

@@ -15,6 +15,7 @@ from comlad.rounds import Assignment
 from comlad.runs import Attendance
 from comlad.session import ClosedRound, OpenRound, Session, Simulation
 from comlad.wire import (
+    ModelCopy,
     RoundDecoder,
     decode_welcome,
     encode_dataset,
@@ -25,6 +26,13 @@ from comlad.wire import (
 
 ROUNDS = 4
 QUANTIZED = ("qsgd", "terngrad", "natural", "scaled-sign", "stochastic-quantization", "identity")
+DOWNLINKS: tuple[dict[str, Any], ...] = (
+    {},
+    {"delta": True},
+    {"delta": True, "model": "float16"},
+    {"bits": 2},
+    {"bits": 16, "keep": 0.1},
+)
 ESTIMATORS: tuple[dict[str, Any], ...] = (
     *[{"kind": "plain", "biased": True}] * 4,
     {"kind": "ef21", "start": "warm"},
@@ -54,7 +62,7 @@ def random_experiment(rng: random.Random) -> Prepared:
             "estimator": rng.choice(ESTIMATORS),
             "aggregator": {"kind": rng.choice(("mean", "median", "trimmed-mean"))},
             "downlink": {
-                "delta": rng.random() < 0.5,
+                **rng.choice(DOWNLINKS),
                 "permutation": rng.choice(("broadcast", "own")),
             },
         }
@@ -75,18 +83,19 @@ class Process:
         decoded = decode_welcome(parse_response(welcome).welcome)
         self.devices = devices
         self.group = decoded.group(dict(data), SignFlip() if byzantine else None)
-        self.decoder = RoundDecoder(decoded, self.group.objective.dtype)
+        copy = ModelCopy(decoded, self.group.objective) if decoded.downlink_bits else None
+        self.decoder = RoundDecoder(decoded, self.group.objective.dtype, copy)
         self.history = StateHistory()
-        self.last_plan: int | None = None
+        self.model_id = copy.id if copy else None
 
     def reply(self, opened: OpenRound, missing: frozenset[int]) -> bytes | None:
         """The reply to a round; None without devices that reply."""
         if opened.plan.slots_for(self.devices) == ():
             return None
-        sent = opened.broadcast.messages(self.devices, self.last_plan, lambda: opened.byte_count)
+        sent = opened.broadcast.messages(self.devices, self.model_id, lambda: opened.byte_count)
         (assignment,) = [self.decoder.decode(message) for message, _ in sent]
         assert isinstance(assignment, Assignment)
-        self.last_plan = opened.plan.plan_id
+        self.model_id = opened.broadcast.model_id
         asked = self.group.of_slots(assignment.slots)
         before, _ = self.history.states_before(assignment, asked)
         payloads, after = device_messages(asked, assignment, before)

@@ -37,7 +37,7 @@ def run(
         assignment = opened.plan.assignment_for(group.devices)
         payloads, states = device_messages(group, assignment, states)
         for devices in (processes[i] for i in rng.permutation(len(processes))):
-            opened.broadcast.count_simulated([devices], [], opened.byte_count)
+            opened.broadcast.count_simulated([devices], {}, opened.byte_count)
             if not set(devices) & set(missing):
                 reply = reply_to(assignment, [payloads[device] for device in devices])
                 assert opened.inbox.receive(devices, reply) == []

@@ -168,7 +168,7 @@ class TestCountedBytes:
     def test_equal_the_size_of_the_message(self, devices: tuple[int, ...]) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
 
-        broadcast.count_simulated([devices], [], counted)
+        broadcast.count_simulated([devices], {}, counted)
 
         size = len(round_to(broadcast, devices))
         assert counted.total(DOWN, Layer.MESSAGE) == size
@@ -177,7 +177,7 @@ class TestCountedBytes:
     def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink()), ByteCount(300)
 
-        broadcast.count_simulated([(3, 1)], [], counted)
+        broadcast.count_simulated([(3, 1)], {}, counted)
 
         assert counted.by_stream()[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
         assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (3, 1)))
@@ -185,7 +185,7 @@ class TestCountedBytes:
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
 
-        broadcast.count_simulated([(3,)], [], counted)
+        broadcast.count_simulated([(3,)], {}, counted)
 
         assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
         assert counted.by_device()["down"]["payload"][3] == 680
@@ -196,7 +196,7 @@ class TestCountedBytes:
         devices = tuple(int(np.flatnonzero(plan.tasks == task)[0]) for task in (0, 127, 128, 16384))
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(20_000)
 
-        broadcast.count_simulated([devices], [], counted)
+        broadcast.count_simulated([devices], {}, counted)
 
         own = counted.by_device()["down"]["message"]
         assert [own[device] for device in devices] == [1, 1, 2, 3]
@@ -209,7 +209,7 @@ class TestCountedBytes:
         plan = replace(plan, last_accepted=tuple(LastAccepted(round, 2**31) for round in rounds))
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_simulated([tuple(range(8))], [], counted)
+        broadcast.count_simulated([tuple(range(8))], {}, counted)
 
         # Of each device's bytes one is its task, and four are the checksum.
         own = counted.by_device()["down"]["message"]
@@ -222,7 +222,7 @@ class TestCountedBytes:
         plan = replace(plan_of(8, 10), last_accepted=(LastAccepted(2),) * 8)
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_simulated([(3,)], [], counted)
+        broadcast.count_simulated([(3,)], {}, counted)
 
         assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
         assert counted.by_device()["down"]["payload"][3] == 10 * 8 + 8
@@ -232,7 +232,7 @@ class TestCountedBytes:
         plan = replace(plan_of(8, 10), participants=(1, 4, 6), mask_keys=keys)
         broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
 
-        broadcast.count_simulated([(0, 1, 6, 7)], [], counted)
+        broadcast.count_simulated([(0, 1, 6, 7)], {}, counted)
 
         assert counted.by_device()["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
         assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (0, 1, 6, 7)))

@@ -126,7 +126,7 @@ class TestCountedBytes:
     ) -> None:
         plan, all_bytes = plan_of(**change), ByteCount(N)
 
-        Broadcast(plan, Downlink()).count_simulated([devices], [], all_bytes)
+        Broadcast(plan, Downlink()).count_simulated([devices], {}, all_bytes)
 
         assert all_bytes.total(DOWN, Layer.MESSAGE) == sum(map(len, sent(plan, devices)))
         keys = 16 * len(devices) if change else 0
@@ -141,7 +141,7 @@ class TestCountedBytes:
             ByteCount(N),
         )
         now, then = ByteCount(N), ByteCount(N)
-        broadcast.count_simulated([devices], [], all_bytes)
+        broadcast.count_simulated([devices], {}, all_bytes)
         byte_counts = iter([now, now])
 
         for number, (message, _) in enumerate(

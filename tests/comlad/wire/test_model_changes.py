@@ -120,7 +120,7 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
     broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
     counted = ByteCount(5)
 
-    broadcast.count_simulated([(4, 1)], [(4, 1)] if last_sent else [], counted)
+    broadcast.count_simulated([(4, 1)], {(4, 1): last_sent}, counted)
 
     data = round_to(broadcast, (4, 1), last_sent)
     assert counted.total(Direction.DOWN, Layer.MESSAGE) == len(data)
