@@ -206,6 +206,8 @@ class Client:
             commits = welcome.audited and needs_commitments(welcome.estimator)
             self._committed = CommittedStates() if commits else None
         self.devices, self._token = welcome.devices, welcome.token
+        if welcome.local.optimizer is not None:
+            welcome.local.optimizer.load()
         threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
         keep_freed_memory()
         if self._own_data is None:

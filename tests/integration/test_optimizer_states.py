@@ -51,20 +51,20 @@ def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Pa
     ],
 )
 def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_path: Path) -> None:
-    tables = exchanging(setting, rounds=150)
+    tables = exchanging(setting, rounds=80)
     tables["devices"] = {"count": 3, "quorum": 3, "deadline_s": PATIENCE_S}
     if kind == "adamw":
         pytest.importorskip("torch")
         tables["local"]["optimizer"] = {"kind": kind, "learning_rate": 1e-3, "warm_up": 200}
-    address, options = free_address(), ("--resume", "--checkpoint-every", 25)
+    address, options = free_address(), ("--resume", "--checkpoint-every", 10)
 
     with devices(address, 0):  # each process is killed at the end of its block
         with serving(tables, tmp_path, *options, listen=address) as server:
             with devices(address, "1-2"):
-                wait_until(lambda: server.rounds_closed() > 28, "a checkpoint")
+                wait_until(lambda: server.rounds_closed() > 11, "a checkpoint")
             with devices(address, "1-2"):
-                wait_until(lambda: server.rounds_closed() > 35, "further rounds")
-            assert server.rounds_closed() < 150
+                wait_until(lambda: server.rounds_closed() > 16, "further rounds")
+            assert server.rounds_closed() < 80
         with serving(tables, tmp_path, *options, listen=address) as server, devices(address, "1-2"):
             summary = server.finish()
             wait_until(lambda: not any((tmp_path / "state/comlad").iterdir()), "no files")

@@ -260,8 +260,6 @@ def local_group(prepared: Prepared) -> DeviceGroup:
 def honest_group(prepared: Prepared) -> DeviceGroup:
     """All devices of an experiment, without its attack."""
     experiment = prepared.experiment
-    if experiment.local.optimizer is not None:
-        experiment.local.optimizer.check_installed()
     secrets = Secrets.of(experiment)
     return DeviceGroup(
         objective=prepared.objective,

@@ -280,6 +280,8 @@ def prepare(experiment: Experiment) -> Prepared:
         ConfigError: The data cannot be read, or the experiment does not fit it.
     """
     check_exchange(experiment)
+    if experiment.local.optimizer is not None:
+        experiment.local.optimizer.load()
     with error_context("[problem]"):
         try:
             problem, data, shown = _load(experiment)

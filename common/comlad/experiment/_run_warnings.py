@@ -11,6 +11,7 @@ from comlad.aggregation import (
     MeanOfSenders,
 )
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
+from comlad.estimators import learns_from_messages
 from comlad.experiment._exchange import COORDINATE_WISE, exchange_warnings
 from comlad.experiment._experiment import experiment_warnings
 from comlad.experiment._prepare import Prepared
@@ -75,7 +76,20 @@ def _audit_warnings(prepared: Prepared) -> list[str]:
             '[audit] with [coding] tasks = "fixed": no other device gets the subset of one that is '
             'caught, and the model is trained without it; must be "redrawn" to keep all data'
         )
-    if (bound := rounding_bound(prepared.objective, prepared.batch)) > _WIDE_TOLERANCE:
+    if (optimizer := experiment.local.optimizer) is not None:
+        vectors = len(optimizer.moment_names) + learns_from_messages(experiment.estimator)
+        state, count = (
+            vectors * prepared.width * prepared.dtype.itemsize,
+            experiment.audit.per_round,
+        )
+        replies = experiment.devices.participants * prepared.max_payload_bytes
+        if count and count * state > replies:
+            warnings.append(
+                f"[audit] per_round = {count}: an audited device sends its state of {state:,} "
+                f"bytes, on average {count * state / replies:.3g} times the bytes of all replies; "
+                "on slow links it must be smaller, or a robust rule take the place of audits"
+            )
+    elif (bound := rounding_bound(prepared.objective, prepared.batch)) > _WIDE_TOLERANCE:
         warnings.append(
             f"[audit] cannot tell attacks of {bound:.1e} of the largest gradient from rounding; a "
             "smaller [sampling] batch narrows that"

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from importlib.util import find_spec
+from importlib import import_module
 from math import inf, sqrt
 from typing import Any
 
@@ -67,8 +67,8 @@ class Optimizer(ABC):
         rate = self.learning_rate * min((done + 1) / max(self.warm_up, 1), 1)
         self._update(model, gradient, moments, done, rate)
 
-    def check_installed(self) -> None:
-        """Raise ConfigError if this host lacks a library that `step` needs."""
+    def load(self) -> None:
+        """Import the library of `step`, before threads are limited; may raise ConfigError."""
         return
 
     @property
@@ -103,9 +103,11 @@ class LocalAdamW(Optimizer):
             require(0 <= beta < 1, key, beta, "must be from 0 up and below 1")
         require(0 < self.epsilon < inf, "epsilon", self.epsilon, "must be a positive number")
 
-    def check_installed(self) -> None:
-        if find_spec("torch") is None:
-            raise ConfigError(f"[local] optimizer kind = 'adamw' {NEEDS_PYTORCH}")
+    def load(self) -> None:
+        try:
+            import_module("torch")
+        except ModuleNotFoundError as error:
+            raise ConfigError(f"[local] optimizer kind = 'adamw' {NEEDS_PYTORCH}") from error
 
     @property
     def moment_names(self) -> tuple[str, ...]:

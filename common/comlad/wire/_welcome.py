@@ -97,8 +97,6 @@ class Welcome:
                 the devices' own data does not fit the problem.
             MessageError: The dataset does not fit the problem.
         """
-        if self.local.optimizer is not None:
-            self.local.optimizer.check_installed()
         if isinstance(attack, ChecksDevices):
             attack.check(self.device_count)
         if secrets is not None:

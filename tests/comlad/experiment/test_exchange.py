@@ -97,6 +97,7 @@ def test_needs_an_optimizer(setting: str) -> None:
         ("step.learning_rate=2e-4", "hardly trains"),
         ("step.momentum=0.9", "multiplies the rate by 10"),
         ("exchange.coordinates=top-k devices.tolerate=1", "Byzantine devices alone decide"),
+        ("audit.per_round=1 coding.tasks=redrawn", "sends its state of 3,200 bytes"),
     ],
 )
 def test_warns(settings: str, warning: str) -> None:

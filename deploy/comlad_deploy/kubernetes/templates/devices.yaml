@@ -90,6 +90,9 @@ spec:
             - --keys=/keys       # the certificate names the device
             - --code=/etc/comlad
             - --log-format=json@options
+          env:
+            - name: XDG_STATE_HOME  # the state of a local optimizer outlives the container
+              value: /state
           resources:
             requests:
               cpu: 50m
@@ -109,6 +112,8 @@ spec:
             - name: files
               mountPath: /etc/comlad
               readOnly: true
+            - name: state
+              mountPath: /state
             - name: tmp
               mountPath: /tmp@mounts
       volumes:
@@ -118,6 +123,8 @@ spec:
         - name: tmp
           emptyDir:
             sizeLimit: 16Mi
+        - name: state
+          emptyDir: {}
         - name: all-keys
           secret:
             secretName: @job
