@@ -17,9 +17,11 @@ from comlad_server.audit_files import write_audit
 from comlad_server.checkpoints import Checkpoint, Checkpoints
 from comlad_server.result_files import Results, versions
 
-__all__ = ["run_inprocess"]
+__all__ = ["has_large_device_states", "run_inprocess"]
 
 logger = logging.getLogger(__name__)
+
+_LARGE_STATES_BYTES = 10**8
 
 
 def run_inprocess(
@@ -66,7 +68,9 @@ def run_inprocess(
                 return
             if checkpoints.due(results.rounds, at_the_end):
                 seconds = seconds_before + time.perf_counter() - started
-                snapshot = simulation.snapshot()
+                is_finished = results.rounds == session.rounds
+                drops = is_finished and has_large_device_states(prepared)
+                snapshot = session.snapshot() if drops else simulation.snapshot()
                 try:
                     results.sync()
                     checkpoints.save(
@@ -104,3 +108,11 @@ def run_inprocess(
     if session.failure is not None:
         raise RoundError(session.failure)
     return summary
+
+
+def has_large_device_states(prepared: Prepared) -> bool:
+    """Check for optimizer states that are too large to stay with the results of a finished run."""
+    experiment = prepared.experiment
+    vectors = experiment.devices.count * experiment.estimator.state_size.device
+    size = vectors * prepared.width * prepared.dtype.itemsize
+    return experiment.local.optimizer is not None and size > _LARGE_STATES_BYTES

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -23,7 +24,7 @@ from comlad.experiment import (
     with_device_data,
 )
 from comlad.runs import Attendance, check_steps
-from comlad_deploy.inprocess import run_inprocess
+from comlad_deploy.inprocess import has_large_device_states, run_inprocess
 from comlad_deploy.interrupts import defer_interrupts, run_until_signal
 from comlad_deploy.networks import Network
 from comlad_deploy.processes import run_processes
@@ -190,7 +191,7 @@ def run_prepared(
                 _warn_of_lost_states(prepared, event["round"])
             watch(event)
 
-        return run_until_signal(
+        summary = run_until_signal(
             run_processes(
                 prepared,
                 directory,
@@ -201,6 +202,9 @@ def run_prepared(
                 state=state,
             )
         )
+        if "stopped" not in summary and has_large_device_states(prepared):
+            shutil.rmtree(directory / _DEVICE_STATES, ignore_errors=True)
+        return summary
     local_group(prepared)  # refuses `[attack] command` before anything is written
     resumed = checkpoints = None
     if checkpoint_options is not None:
@@ -246,11 +250,14 @@ def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     simulates = getattr(attack, "uses_honest_vectors", False) and keeps_device_state(estimator)
     if experiment.devices.byzantine_count and (simulates or isinstance(attack, StatefulAttack)):
         lost.append("[attack]")
+    hint = "a run that begins and resumes with --engine inprocess loses nothing"
+    if has_large_device_states(prepared):
+        hint = "a state of this size is kept only until the last round, and for the same --engine"
     if lost and round < experiment.rounds:
         logger.warning(
             "resumed after %d rounds without the devices' state of %s, so the model can differ "
-            "from that of an uninterrupted run; a run that begins and resumes with --engine "
-            "inprocess loses nothing",
+            "from that of an uninterrupted run; %s",
             round,
             " and ".join(lost),
+            hint,
         )

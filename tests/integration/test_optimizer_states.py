@@ -19,6 +19,8 @@ from parity import compare_engines, run_simulated
 from samples import exchanging
 
 from comlad.experiment import prepare, read_experiment
+from comlad_deploy.run import CheckpointOptions, run_prepared
+from comlad_server.checkpoints import find_checkpoint
 
 pytestmark = pytest.mark.integration
 
@@ -83,3 +85,18 @@ def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> No
 
     assert "without the devices' state" not in done.stderr
     assert summary_in(out)["model_sha256"] == undisturbed(tables, tmp_path)
+
+
+@pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
+def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("comlad_deploy.inprocess._LARGE_STATES_BYTES", 0)
+    prepared = prepare(read_experiment(exchanging()))
+
+    run_prepared(
+        prepared, tmp_path, engine, 5, lambda _: None, checkpoint_options=CheckpointOptions()
+    )
+
+    checkpoint = find_checkpoint(tmp_path, prepared)
+    assert checkpoint is not None
+    assert not checkpoint.snapshot.device_states()
+    assert not (tmp_path / "checkpoints" / "devices").exists()

@@ -167,7 +167,7 @@ def _downlink(down: Down | None, values: int, step: Table, own: Table) -> Table:
         values = down.values
     elif step.get("momentum") or step.get("kind", "sgd") != "sgd":
         values = max(values, _DOWN_WITH_MOMENTUM)
-    return own | {"delta": True}
+    return own | ({"delta": True} if values == 32 and "keep" not in own else {"bits": values})
 
 
 def with_default_batch(experiment: Experiment, objective: Objective) -> Experiment:

@@ -49,7 +49,12 @@ def test_sends_as_many_bits_as_it_is_given(coordinates: str, values: int) -> Non
 
 @pytest.mark.parametrize(
     ("settings", "bits"),
-    [("exchange.down.values=32", None)],
+    [
+        ("exchange.values=2", 2),
+        ("step.momentum=0.5", 8),
+        ("exchange.down.values=32", None),
+        ("downlink.bits=4", 4),
+    ],
 )
 def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
     assert written(settings)["downlink"].get("bits") == bits
