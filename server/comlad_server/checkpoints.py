@@ -1,26 +1,16 @@
-"""Checkpoints: files from which a run continues.
-
-A checkpoint is an .npz with the arrays of a snapshot and the rest as JSON, followed by the SHA-256
-of all that, since an .npz has no checksum for some of its bytes. It is written under another name
-and renamed when it is on the disk; the one before it is removed later. The newest checkpoint is
-therefore complete, even after `kill -9` or a power cut.
-"""
+"""Checkpoints: files from which a run continues."""
 
 import json
-import os
 import re
 import time
-import zipfile
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from hashlib import file_digest, sha256
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.config import invalid
 from comlad.datasets import open_columns
@@ -30,6 +20,14 @@ from comlad.problems import Data
 from comlad.runs import ByteCount
 from comlad.session import Snapshot, fixed_settings
 from comlad.signals import POSTPONE_EXIT
+from comlad_server._checkpoint_files import (
+    checkpoint_path,
+    list_checkpoints,
+    read_checkpoint,
+    remove_checkpoint,
+    sync_directory,
+    write_checkpoint,
+)
 
 __all__ = [
     "Checkpoint",
@@ -43,11 +41,7 @@ __all__ = [
     "with_checkpoint_scales",
 ]
 
-_FORMAT = 5
 _KEPT = 2
-_HEADER = "header"
-_DIGEST_BYTES = 32
-_NAME = re.compile(r"round-(\d{10})\.npz")
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +151,7 @@ class Checkpoints:
 
     def rounds(self) -> set[int]:
         """The rounds of the checkpoints in the directory."""
-        return {int(path.stem[-10:]) for path in _list_checkpoints(self._directory)}
+        return {int(path.stem[-10:]) for path in list_checkpoints(self._directory)}
 
     def save(self, checkpoint: Checkpoint) -> Path:
         """Write a checkpoint and keep the one before; returns its path.
@@ -168,31 +162,21 @@ class Checkpoints:
         snapshot = checkpoint.snapshot
         self._tried = snapshot.round  # a full disk is not tried again in the next round
         header = {
-            "format": _FORMAT,
             **self._run,
             "round": snapshot.round,
             "rounds_bytes": checkpoint.rounds_bytes,
             "summary": snapshot.summary,
             "totals": checkpoint.totals,
         }
-        text = np.frombuffer(json.dumps(header).encode(), np.uint8)
         if not self._directory.exists():
             self._directory.mkdir()
             sync_directory(self._directory.parent)
-        path = self._directory / f"round-{snapshot.round:010}.npz"
-        draft = path.with_suffix(".draft")
-        try:
-            with POSTPONE_EXIT:
-                _write(draft, {_HEADER: text, **snapshot.arrays})
-                draft.replace(path)
-        except OSError:
-            with suppress(OSError):
-                draft.unlink()  # frees space for other files
-            raise
-        sync_directory(self._directory)
+        path = checkpoint_path(self._directory.parent, snapshot.round)
+        with POSTPONE_EXIT:
+            write_checkpoint(path, header, snapshot.arrays)
         self._saved = snapshot.round
-        for old in _list_checkpoints(self._directory)[_KEPT:]:
-            old.unlink(missing_ok=True)
+        for old in list_checkpoints(self._directory)[_KEPT:]:
+            remove_checkpoint(old)
         return path
 
 
@@ -211,7 +195,7 @@ def find_checkpoint(
             can be used.
     """
     if path is None:
-        present = _list_checkpoints(directory / "checkpoints")
+        present = list_checkpoints(directory / "checkpoints")
         if not present:
             return None
         path = present[0]
@@ -234,20 +218,22 @@ def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | Non
     those of `find_checkpoint`, which reports a checkpoint that cannot be used.
     """
     if open_columns(prepared.experiment.problem):
-        for file in [path] if path else _list_checkpoints(directory / "checkpoints"):
+        for file in [path] if path else list_checkpoints(directory / "checkpoints"):
             with suppress(ConfigError):
-                return with_earlier_scales(prepared, _read_file(file)[0]["experiment"]["problem"])
+                return with_earlier_scales(
+                    prepared, read_checkpoint(file)[0]["experiment"]["problem"]
+                )
     return prepared
 
 
 def has_checkpoint(out: Path, rounds: int) -> bool:
     """Whether the run in a directory can be resumed after so many rounds."""
-    return any(int(path.stem[-10:]) == rounds for path in _list_checkpoints(out / "checkpoints"))
+    return any(int(path.stem[-10:]) == rounds for path in list_checkpoints(out / "checkpoints"))
 
 
 def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
     """The end of an error message about a checkpoint: which older one can be used."""
-    for older in _list_checkpoints(path.parent):
+    for older in list_checkpoints(path.parent):
         if older.name < path.name:
             with suppress(ConfigError):
                 _read(older, experiment)
@@ -257,8 +243,8 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
 
 def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
     """Remove drafts and the checkpoints of later rounds, which a resumed run writes again."""
-    for path in (directory / "checkpoints").glob("round-*"):
-        match = _NAME.fullmatch(path.name)
+    for path in sorted((directory / "checkpoints").glob("round-*"), reverse=True):
+        match = re.fullmatch(r"round-(\d{10})\.np[yz]", path.name)
         if path.suffix == ".draft" or (match and int(match[1]) > rounds):
             path.unlink()
 
@@ -266,16 +252,6 @@ def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
 def _file_digests(experiment: Experiment) -> dict[str, str]:
     """The SHA-256 of each Python file of the experiment."""
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
-
-
-def _write(path: Path, arrays: Mapping[str, NDArray[np.generic]]) -> None:
-    with path.open("w+b") as file:
-        np.savez(file, **arrays)  # type: ignore[arg-type]
-        file.seek(0)
-        digest = file_digest(file, "sha256").digest()
-        file.write(digest)
-        file.flush()
-        os.fsync(file.fileno())
 
 
 def _checksum(data: Data) -> int:
@@ -286,30 +262,9 @@ def _checksum(data: Data) -> int:
     return checksum
 
 
-def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
-    """The header and the arrays of a checkpoint."""
-    try:
-        with path.open("rb") as file:
-            _check_digest(file)
-            with np.load(file, allow_pickle=False) as members:
-                arrays = {name: members[name] for name in members.files}
-        header = json.loads(arrays.pop(_HEADER).tobytes())
-        version, _ = header["format"], header["experiment"]
-    except FileNotFoundError as error:
-        raise ConfigError("does not exist") from error
-    except (
-        *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),
-        *(zipfile.BadZipFile, zlib.error, RuntimeError),
-    ) as error:
-        raise ConfigError(f"is damaged, or no checkpoint ({error})") from error
-    if version != _FORMAT:
-        raise ConfigError(f"has format {version!r}: this version of comlad reads {_FORMAT}")
-    return header, arrays
-
-
 def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """The checkpoint, and the checksum of its run's data."""
-    header, arrays = _read_file(path)
+    header, arrays = read_checkpoint(path)
     _check_settings(header["experiment"], json.loads(json.dumps(fixed_settings(experiment))))
     for path_of_code, text_digest in _file_digests(experiment).items():
         if header.get("files", {}).get(path_of_code) != text_digest:
@@ -341,31 +296,3 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
             "quorum may differ"
         )
         raise invalid(key, new, requirement)
-
-
-def _check_digest(file: BinaryIO) -> None:
-    """Raise ValueError unless the file ends with the SHA-256 of the rest; rewind it."""
-    left = os.fstat(file.fileno()).st_size - _DIGEST_BYTES
-    digest = sha256()
-    while left > 0 and (data := file.read(min(left, 2**20))):
-        digest.update(data)
-        left -= len(data)
-    if file.read() != digest.digest():
-        raise ValueError("its last 32 bytes are not the SHA-256 of the rest")
-    file.seek(0)
-
-
-def _list_checkpoints(directory: Path) -> list[Path]:
-    """The checkpoints in a directory, the newest first."""
-    with suppress(OSError):
-        return sorted((p for p in directory.iterdir() if _NAME.fullmatch(p.name)), reverse=True)
-    return []
-
-
-def sync_directory(directory: Path) -> None:
-    """Wait until the names in a directory are on the disk."""
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

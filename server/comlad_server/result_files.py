@@ -23,6 +23,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays
 from comlad.runs import RoundRecord, read_summary
+from comlad_server._checkpoint_files import save_model
 from comlad_server.audit_files import AUDITS, chained, last_link, remove_audits
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 
@@ -148,7 +149,7 @@ class Results:
             OSError: A file could not be written.
         """
         with _name_in_error(path := self.directory / "model.npy"):
-            np.save(path, model)
+            save_model(path, model, self.rounds, is_final="stopped" not in summary)
         if named_arrays:
             with _name_in_error(path := self.directory / "model.safetensors"):
                 _write_safetensors(path, named_arrays)

@@ -14,7 +14,9 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.problems import Data
 from comlad.session import Session
+from comlad_deploy.inprocess import run_inprocess
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.result_files import Results
 
 PREPARED = small("rounds=100")
 
@@ -214,7 +216,7 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.checkpoints._FORMAT", 7)
+            patch.setattr("comlad_server._checkpoint_files._FORMAT", 7)
             save(tmp_path, 2)
 
         assert "has format 7: this version of comlad reads 5" in error_of(tmp_path)
@@ -273,3 +275,32 @@ class Trap:
 def with_digest(path: Path) -> None:
     data = path.read_bytes()
     path.write_bytes(data + sha256(data).digest())
+
+
+class TestALargeModel:
+    @pytest.fixture(autouse=True)
+    def every_model_is_large(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("comlad_server._checkpoint_files._LARGE_BYTES", 0)
+
+    def run(self, out: Path, rounds: int) -> bytes:
+        prepared = small(f"rounds={rounds}", "step.momentum=0.5")
+        resumed, checkpoints = find_checkpoint(out, prepared), Checkpoints(out, prepared, 1)
+        with Results(out, prepared.experiment, resumed) as results:
+            run_inprocess(prepared, results, checkpoints=checkpoints, resumed=resumed)
+        return (out / "model.npy").read_bytes()
+
+    def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:
+        self.run(tmp_path, 3)
+
+        assert names(tmp_path) == ["round-0000000003.npy", "round-0000000003.npz"]
+        assert (tmp_path / "model.npy").samefile(tmp_path / "checkpoints" / names(tmp_path)[0])
+        assert self.run(tmp_path, 5) == self.run(tmp_path / "at once", 5)
+
+    def test_must_be_that_of_its_checkpoint(self, tmp_path: Path) -> None:
+        older, newer = save(tmp_path, 1, 2)
+
+        np.save(newer.with_suffix(".npy"), np.ones(PREPARED.width))
+        assert "round-0000000002.npy is not its model" in error_of(tmp_path)
+        newer.with_suffix(".npy").unlink()
+        assert "needs its model" in error_of(tmp_path)
+        assert error_of(tmp_path).endswith(f"--resume-from {older}")

@@ -1,0 +1,153 @@
+"""The files of checkpoints.
+
+A checkpoint is an .npz with the arrays of a snapshot and the rest as JSON, followed by the SHA-256
+of all that, since an .npz has no checksum for some of its bytes. It is written under another name
+and renamed when it is on the disk; the one before it is removed later. The newest checkpoint is
+therefore complete, even after `kill -9` or a power cut.
+
+A large model is an .npy file of its own beside that one, which has its digest. The result model.npy
+can then be another name of the same file.
+"""
+
+import json
+import os
+import re
+import zipfile
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from hashlib import file_digest, sha256
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.errors import ConfigError
+
+_FORMAT = 5
+_HEADER, _MODEL = "header", "model"
+_DIGEST_BYTES = 32
+_NAME = re.compile(r"round-\d{10}\.npz")
+_LARGE_BYTES = 2**24
+
+
+def checkpoint_path(directory: Path, rounds: int) -> Path:
+    """The checkpoint of a run's directory after so many rounds."""
+    return directory / "checkpoints" / f"round-{rounds:010}.npz"
+
+
+def write_checkpoint(
+    path: Path, header: Mapping[str, Any], arrays: Mapping[str, NDArray[np.generic]]
+) -> None:
+    """Write a checkpoint, or raise OSError and leave no part of it."""
+    header, arrays = {"format": _FORMAT, **header}, dict(arrays)
+    try:
+        if arrays[_MODEL].nbytes >= _LARGE_BYTES:
+            with _replacing(path.with_suffix(".npy")) as file:
+                np.save(file, arrays.pop(_MODEL))
+                header[_MODEL] = _digest(file).hex()
+        text = np.frombuffer(json.dumps(header).encode(), np.uint8)
+        with _replacing(path) as file:
+            np.savez(file, **{_HEADER: text, **arrays})  # type: ignore[arg-type]
+            file.write(_digest(file))
+    except OSError:
+        with suppress(OSError):  # frees space for other files
+            path.with_suffix(".draft").unlink(missing_ok=True)
+            if not path.exists():
+                remove_checkpoint(path)
+        raise
+
+
+def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
+    """The header and the arrays of a checkpoint."""
+    try:
+        with path.open("rb") as file:
+            _check_digest(file)
+            with np.load(file, allow_pickle=False) as members:
+                arrays = {name: members[name] for name in members.files}
+        header = json.loads(arrays.pop(_HEADER).tobytes())
+        version, _ = header["format"], header["experiment"]
+        if _MODEL in header:
+            with (model := path.with_suffix(".npy")).open("rb") as file:
+                if _digest(file).hex() != header[_MODEL]:
+                    raise ValueError(f"{model.name} is not its model")
+            arrays[_MODEL] = np.load(model, allow_pickle=False)
+    except FileNotFoundError as error:
+        lacking = f"needs its model, {error.filename}" if path.exists() else "does not exist"
+        raise ConfigError(lacking) from error
+    except (
+        *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),
+        *(zipfile.BadZipFile, zlib.error, RuntimeError),
+    ) as error:
+        raise ConfigError(f"is damaged, or no checkpoint ({error})") from error
+    if version != _FORMAT:
+        raise ConfigError(f"has format {version!r}: this version of comlad reads {_FORMAT}")
+    return header, arrays
+
+
+def remove_checkpoint(path: Path) -> None:
+    """Remove a checkpoint with its model."""
+    path.unlink(missing_ok=True)
+    path.with_suffix(".npy").unlink(missing_ok=True)
+
+
+def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> None:
+    """Write a run's model after so many rounds; a large one shares the file of its checkpoint.
+
+    If that is the final one, earlier checkpoints are removed.
+    """
+    checkpoint = checkpoint_path(path.parent, rounds)
+    with suppress(OSError, ValueError, EOFError):  # no such file, or no hard links
+        saved = checkpoint.with_suffix(".npy")
+        if checkpoint.exists() and np.array_equal(np.load(saved, mmap_mode="r"), model):
+            for other in list_checkpoints(checkpoint.parent) if is_final else ():
+                if other != checkpoint:
+                    remove_checkpoint(other)
+            os.link(saved, path)
+            return
+    np.save(path, model)
+
+
+def list_checkpoints(directory: Path) -> list[Path]:
+    """The checkpoints in a directory, the newest first."""
+    with suppress(OSError):
+        return sorted((p for p in directory.iterdir() if _NAME.fullmatch(p.name)), reverse=True)
+    return []
+
+
+def sync_directory(directory: Path) -> None:
+    """Wait until the names in a directory are on the disk."""
+    handle = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)
+
+
+@contextmanager
+def _replacing(path: Path) -> Iterator[BinaryIO]:
+    """A new file, which gets this name when it is on the disk."""
+    with (draft := path.with_suffix(".draft")).open("w+b") as file:
+        yield file
+        file.flush()
+        os.fsync(file.fileno())
+    draft.replace(path)
+    sync_directory(path.parent)
+
+
+def _digest(file: Any) -> bytes:
+    file.seek(0)
+    return file_digest(file, "sha256").digest()
+
+
+def _check_digest(file: BinaryIO) -> None:
+    """Raise ValueError unless the file ends with the SHA-256 of the rest; rewind it."""
+    left = os.fstat(file.fileno()).st_size - _DIGEST_BYTES
+    digest = sha256()
+    while left > 0 and (data := file.read(min(left, 2**20))):
+        digest.update(data)
+        left -= len(data)
+    if file.read() != digest.digest():
+        raise ValueError("its last 32 bytes are not the SHA-256 of the rest")
+    file.seek(0)
