@@ -186,7 +186,8 @@ def kept_indices(payload: Payload) -> list[int]:
 
 def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
     """The vectors for the rule by device id; they are taken from the replies."""
-    return dict(zip(sorted(replies.accepted), replies.take_vectors(), strict=True))
+    vectors = replies.take_rows()[:, :] if replies.has_rows else replies.take_vectors()
+    return dict(zip(sorted(replies.accepted), vectors, strict=True))
 
 
 def close_with(

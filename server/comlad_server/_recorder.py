@@ -73,10 +73,16 @@ class Recorder:
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
+    async def finish_if_evaluated(self) -> None:
+        """Write the records that no longer wait for an evaluation, which frees an earlier model."""
+        if self._evaluation is not None and self._evaluation.done():
+            await self.finish()
+
     async def finish(self) -> None:
         """Wait for the evaluation, and write all records."""
         if self._evaluation is not None:
-            await asyncio.wait([self._evaluation])
+            if not self._evaluation.done():
+                await asyncio.wait([self._evaluation])
             evaluation, self._evaluation = self._evaluation, None
             waiting, self._waiting = self._waiting, []
             self._write([evaluation.result(), *waiting])

@@ -162,6 +162,7 @@ class TrainingRun:
             if session.is_over:
                 return
             await self._wait_for_replies(opened, started)
+            await self._recorder.finish_if_evaluated()
             if session.is_over:
                 return
             replied = time.perf_counter()

@@ -31,6 +31,7 @@ from comlad.aggregation._protocol import (
     SparseAggregator,
     UsesTrustedDevice,
 )
+from comlad.aggregation._rows import Rows
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._trimmed_mean import TrimmedMean
 from comlad.aggregation._weighting import (
@@ -76,6 +77,7 @@ __all__ = [
     "PreAggregator",
     "RobustAggregator",
     "RobustPreAggregator",
+    "Rows",
     "SparseAggregator",
     "TrimmedMean",
     "UsesTrustedDevice",

@@ -11,10 +11,14 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import BLOCK, by_columns, sum_over_blocks
 from comlad.aggregation._bucketing import Bucketing
 from comlad.aggregation._bulyan import Bulyan
+from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._copies import of_rows
 from comlad.aggregation._krum import Krum, MultiKrum
 from comlad.aggregation._mda import MDA
-from comlad.aggregation._mean_around import Phocas
+from comlad.aggregation._mean import Mean, MeanOfSenders
+from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
+from comlad.aggregation._median import Median
+from comlad.aggregation._nnm import NearestNeighborMixing
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnRule,
@@ -26,11 +30,16 @@ from comlad.aggregation._protocol import (
     RobustPreAggregator,
     UsesTrustedDevice,
 )
+from comlad.aggregation._rows import Rows
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._trimmed_mean import TrimmedMean
 from comlad.config import error_context, invalid, require
 from comlad.errors import ConfigError
 from comlad.registry import has_shortcut
+
+# The parts that can read `Rows`. Those of plug-ins, also subclasses, expect an array.
+_BLOCK_RULES = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
+_BLOCK_TRANSFORMS = {NearestNeighborMixing, Clipping, AdaptiveRobustClipping, Bucketing}
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +179,7 @@ class Aggregation:
         """
         vectors, context = _without_infinite(vectors, context)
         if context.weights is not None:
-            self.check_weighted()
-            self.check_samples(context.count(vectors), context.f)
-            context = context.without_equal_weights()
+            context = self._checked_weights(context, context.count(vectors))
         if context.weights is not None:
             for part in self.before:
                 vectors = part(vectors, context)
@@ -191,6 +198,32 @@ class Aggregation:
         # Without a matrix of all transformed vectors.
         rule, transform = plan.column_rule, plan.last.column_transform(vectors, context)
         return by_columns(lambda block: rule(transform(block), True), vectors, plan.rows)
+
+    @property
+    def reads_rows(self) -> bool:
+        """True if `by_blocks` can be used: a coordinate-wise rule after at most one other part."""
+        has_transform = all(type(part) in _BLOCK_TRANSFORMS for part in self.before)
+        return type(self.rule) in _BLOCK_RULES and len(self.before) <= 1 and has_transform
+
+    def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
+        """Aggregate a block of columns at a time into `out`, shape (Q,), which is returned.
+
+        Raises:
+            ConfigError: A part does not work for so many vectors.
+        """
+        if context.weights is not None:
+            context = self._checked_weights(context, context.count(rows))
+        plan = _Plan.of(self, len(rows), context.f) if context.weights is None else None
+        parts = cast("tuple[ColumnwisePreAggregator, ...]", self.before)
+        transform = parts[0].column_transform(rows, context) if parts else np.asarray
+        if plan is None or (rule := plan.column_rule) is None:
+            return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
+        return by_columns(lambda block: rule(transform(block), True), rows, plan.rows, out)
+
+    def _checked_weights(self, context: Context, total: int) -> Context:
+        self.check_weighted()
+        self.check_samples(total, context.f)
+        return context.without_equal_weights()
 
     def _apply_rule(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         aggregate = self.rule(vectors, context)

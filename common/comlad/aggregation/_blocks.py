@@ -13,11 +13,14 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.aggregation._rows import Matrix, Rows
 from comlad.cores import available_cores
 
 # Numbers in a block, and columns in one of few rows.
 BLOCK, WIDE = 2**17, 2**13
 _FEW = 24
+# Blocks of `Rows` are wider: threads wait for each other between short calls of numpy.
+_WIDER = 4
 # Threads are used from this many numbers on.
 _LARGE = 2**22
 # Blocks start at multiples of this, so that BLAS computes each column as for the whole matrix.
@@ -28,8 +31,9 @@ _Result = TypeVar("_Result")
 
 def by_columns(
     function: Callable[[NDArray[np.floating]], NDArray[np.floating]],
-    vectors: NDArray[np.floating],
+    vectors: Matrix,
     rows: int | None = None,
+    out: NDArray[Any] | None = None,
 ) -> NDArray[Any]:
     """Apply a function that computes each column of its result from that column of the vectors.
 
@@ -38,19 +42,22 @@ def by_columns(
         vectors: Shape (n, Q).
         rows: n' if the function computes a matrix of shape (n', w) and applies a coordinate-wise
             rule to it, which then does not divide the block further.
+        out: For the result, which is rounded to its type.
 
     Returns:
         Shape (Q,) or (n', Q).
     """
     n, dimension = rows or len(vectors), vectors.shape[1]
     width = WIDE if n <= _FEW else max(BLOCK // n // _ALIGNED * _ALIGNED, 1)
-    if dimension < 2 * width:
+    if isinstance(vectors, Rows):
+        width = min(_WIDER * width, dimension)
+    elif dimension < 2 * width and out is None:
         return function(vectors)
     # The last block has the remaining columns too: numpy adds up a single column in another order.
-    starts = range(0, dimension - width + 1, width)
+    starts = range(0, max(dimension - width, 0) + 1, width)
     first, *others = (slice(start, end) for start, end in pairwise([*starts, dimension]))
     part = function(vectors[:, first])
-    result = np.empty((*part.shape[:-1], dimension), part.dtype)
+    result = np.empty((*part.shape[:-1], dimension), part.dtype) if out is None else out
     result[..., first] = part
 
     def fill(columns: slice) -> None:
@@ -62,7 +69,7 @@ def by_columns(
 
 
 def sum_over_blocks(
-    function: Callable[[slice], NDArray[np.float64]], vectors: NDArray[np.floating], width: int
+    function: Callable[[slice], NDArray[np.float64]], vectors: Matrix, width: int
 ) -> NDArray[np.float64]:
     """Add up the results of a function for each `width` columns, in their order."""
     total = function(slice(width))

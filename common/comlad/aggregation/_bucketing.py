@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._protocol import ColumnTransform, Context
+from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 
@@ -42,7 +43,7 @@ class Bucketing:
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
         return by_columns(self.column_transform(vectors, context), vectors)
 
-    def column_transform(self, vectors: NDArray[np.floating], context: Context) -> ColumnTransform:
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         n = len(vectors)
         self.check(n, context.f)
         if self.size == 1:

@@ -11,6 +11,7 @@ from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._copies import order_statistic
 from comlad.aggregation._distances import norms
 from comlad.aggregation._protocol import ColumnTransform, Context, require_honest_majority
+from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 
@@ -48,7 +49,7 @@ class Clipping:
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
         return by_columns(self.column_transform(vectors, context), vectors)
 
-    def column_transform(self, vectors: NDArray[np.floating], context: Context) -> ColumnTransform:
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         self.check(context.count(vectors), context.f)
         lengths = norms(vectors)
         return _clip(lengths, float(np.median(lengths)) if self.limit == "median" else self.limit)
@@ -88,7 +89,7 @@ class AdaptiveRobustClipping:
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
         return by_columns(self.column_transform(vectors, context), vectors)
 
-    def column_transform(self, vectors: NDArray[np.floating], context: Context) -> ColumnTransform:
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         self.check(context.count(vectors), context.f)
         n, lengths = context.count(vectors), norms(vectors)
         limit = order_statistic(lengths, context.weights, n - _most_clipped(n, context.f) - 1)

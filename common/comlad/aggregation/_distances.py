@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import sum_over_blocks
 from comlad.aggregation._copies import Weights, order_statistic
+from comlad.aggregation._rows import Matrix, Rows
 from comlad.errors import ConfigError
 
 # Numbers in a block of all rows, and rows and columns of a block of few rows, so that
@@ -25,9 +26,7 @@ _ALIKE = 1e-4
 _LARGEST_SQUARE = 1e300
 
 
-def inner_products(
-    vectors: NDArray[np.floating], weights: Weights | None = None
-) -> NDArray[np.float64]:
+def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
     """⟨x_i − c, x_j − c⟩ for all rows i and j, shape (n, n): symmetric; not finite on overflow.
 
     c is 0, or the central row if the vectors are much nearer to each other than to 0. The
@@ -42,7 +41,7 @@ def inner_products(
         row, square = central_row(gram, weights)
         if square > _ALIKE * gram[row, row]:
             return gram
-        return _products_about(vectors[row], vectors)
+        return _products_about(row, vectors)
 
 
 def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
@@ -74,9 +73,7 @@ def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> 
     return rows
 
 
-def squared_distances(
-    vectors: NDArray[np.floating], weights: Weights | None = None
-) -> NDArray[np.float64]:
+def squared_distances(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
     """‖x_i − x_j‖² for all rows, shape (n, n): symmetric, zero on the diagonal, inf on overflow.
 
     The rounding error is about 1e-16 of the squared norms.
@@ -94,9 +91,7 @@ def squared_distances(
     return distances
 
 
-def distance_order(
-    vectors: NDArray[np.floating], weights: Weights | None = None
-) -> NDArray[np.float64]:
+def distance_order(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
     """Numbers whose order in row i is that of ‖x_i − x_j‖², shape (n, n); the least is its own."""
     gram = inner_products(vectors, weights)
     if max(gram.diagonal().tolist()) < _LARGEST_SQUARE:
@@ -109,9 +104,7 @@ def distance_order(
     return order
 
 
-def squared_distances_to(
-    vectors: NDArray[np.floating], point: NDArray[np.float64]
-) -> NDArray[np.float64]:
+def squared_distances_to(vectors: Matrix, point: NDArray[np.float64]) -> NDArray[np.float64]:
     """‖x_i − point‖² for all rows i, shape (n,); infinite on overflow."""
 
     def squares(columns: slice) -> NDArray[np.float64]:
@@ -135,9 +128,12 @@ def squared_distances_to_mean(
     return np.maximum(squares, 0)
 
 
-def norms(vectors: NDArray[np.floating]) -> NDArray[np.float64]:
+def norms(vectors: Matrix) -> NDArray[np.float64]:
     """‖x_i‖₂ of all rows, shape (n,), also where squares overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
+        if isinstance(vectors, Rows):
+            starts = range(0, vectors.shape[1], width := _width(vectors))
+            return np.asarray(np.hypot.reduce([norms(vectors[:, i : i + width]) for i in starts]))
         squares = np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64)
         lengths: NDArray[np.float64] = np.sqrt(squares)
         for row in np.flatnonzero(~((squares > 1e-280) & (squares < np.inf))):
@@ -174,29 +170,28 @@ def _squares_from(gram: NDArray[np.float64]) -> NDArray[np.float64]:
     return squares
 
 
-def _products(vectors: NDArray[np.floating]) -> NDArray[np.float64]:
-    if vectors.dtype == np.float64:
+def _products(vectors: Matrix) -> NDArray[np.float64]:
+    if vectors.dtype == np.float64 and not isinstance(vectors, Rows):
         gram: NDArray[np.float64] = vectors @ vectors.T
         return gram
 
     def products(columns: slice) -> NDArray[np.float64]:
-        block = vectors[:, columns].astype(np.float64)
+        block = vectors[:, columns].astype(np.float64, copy=False)
         gram: NDArray[np.float64] = block @ block.T
         return gram
 
     return sum_over_blocks(products, vectors, _width(vectors))
 
 
-def _products_about(
-    point: NDArray[np.floating], vectors: NDArray[np.floating]
-) -> NDArray[np.float64]:
+def _products_about(row: int, vectors: Matrix) -> NDArray[np.float64]:
     def products(columns: slice) -> NDArray[np.float64]:
-        differences = np.subtract(vectors[:, columns], point[columns], dtype=np.float64)
+        block = vectors[:, columns]
+        differences = np.subtract(block, block[row], dtype=np.float64)
         gram: NDArray[np.float64] = differences @ differences.T
         return gram
 
     return sum_over_blocks(products, vectors, _width(vectors))
 
 
-def _width(vectors: NDArray[np.floating]) -> int:
+def _width(vectors: Matrix) -> int:
     return max(_BLOCK // len(vectors), 1)

@@ -12,6 +12,7 @@ from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._copies import first_copies
 from comlad.aggregation._distances import distance_order
 from comlad.aggregation._protocol import ColumnTransform, Context
+from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 
@@ -39,11 +40,11 @@ class NearestNeighborMixing:
         order = context.rng.permutation(len(vectors))  # also without ties: the rule may draw, too
         return by_columns(self._transform(vectors, context, lambda: order), vectors)
 
-    def column_transform(self, vectors: NDArray[np.floating], context: Context) -> ColumnTransform:
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         return self._transform(vectors, context, lambda: context.rng.permutation(len(vectors)))
 
     def _transform(
-        self, vectors: NDArray[np.floating], context: Context, order: Callable[[], NDArray[np.intp]]
+        self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
     ) -> ColumnTransform:
         n = context.count(vectors)
         self.check(n, context.f)

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 
@@ -120,7 +121,7 @@ class ColumnwisePreAggregator(Protocol):
     rule does not draw, so that the transformation need not draw more than it uses.
     """
 
-    def column_transform(self, vectors: NDArray[np.floating], context: Context) -> ColumnTransform:
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         """The function that transforms any block of columns of these vectors."""
 
 

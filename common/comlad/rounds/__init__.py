@@ -9,7 +9,7 @@
 The result is bit-identical for the same inputs, in whichever order replies arrive.
 """
 
-from comlad.rounds._close import Outcome, close_round, update_norm
+from comlad.rounds._close import Outcome, close_round
 from comlad.rounds._downlink import MAX_UPDATES, SentModel, add_change, model_checksum
 from comlad.rounds._plan import (
     MASK_KEY_BYTES,
@@ -25,6 +25,7 @@ from comlad.rounds._plan import (
 )
 from comlad.rounds._quorum import ReplyCount, largest_workable, quorum_shortfall
 from comlad.rounds._replies import Replies
+from comlad.rounds._step import update_norm
 from comlad.rounds._weights import first_samples, weight_shortfall
 
 __all__ = [

@@ -2,14 +2,13 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from math import inf, isfinite, sqrt
 from typing import Any
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, SparseAggregator, squared_distances_to
+from comlad.aggregation import Context, Rows, SparseAggregator, squared_distances_to
 from comlad.coding import DecodableCoding, ReceivedVectors
 from comlad.errors import ConfigError
 from comlad.estimators import (
@@ -24,8 +23,8 @@ from comlad.rounds._plan import LastAccepted, ServerState
 from comlad.rounds._quorum import expected_byzantine, skip_reason
 from comlad.rounds._replies import Replies
 from comlad.rounds._sparse_rule import aggregate_sparse, clipped, sparse_squared_distances
+from comlad.rounds._step import empty_aggregate, take_step
 from comlad.rounds._weights import first_samples, round_weights
-from comlad.steps import blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,21 +71,13 @@ def close_round(
         state = replace(state, samples=first_samples(replies.prepared, state.samples, samples))
     prepared, closing = replies.prepared, _Closing(state, replies, measured)
     try:
-        aggregate = closing.aggregate()
-    except ConfigError as error:  # rules raise it if the accepted vectors are too few
+        aggregate, columns = closing.aggregate(), replies.columns
+        if columns is not None and (prepared.keeps_aggregate or not prepared.steps_on_mask):
+            aggregate, columns = closing.with_zeros(aggregate, columns), None
+        is_spare = closing.owns_aggregate and not prepared.keeps_aggregate
+        model, step_state = take_step(prepared, state, aggregate, columns, is_spare)
+    except ConfigError as error:  # too few vectors for the rule, or a step that overflows
         return closing.skipped(str(error))
-    step, columns, dtype = prepared.experiment.step, replies.columns, state.model.dtype
-    if columns is not None and (prepared.keeps_aggregate or not prepared.steps_on_mask):
-        aggregate, columns = _with_values(np.zeros(prepared.width), columns, aggregate), None
-    model = state.model if columns is None else state.model[columns]
-    model, step_state = step(
-        model, aggregate.astype(dtype, copy=False), state.round, state.step_state
-    )
-    model = model.astype(dtype, copy=False)
-    if not all(map(_is_finite, (model, *step_state.values()))):
-        return closing.skipped("the new model or the step's state would not be finite")
-    if columns is not None:
-        model = _with_values(state.model.copy(), columns, model)
     sent, mask_key = state.sent, replies.plan.common_mask_key
     if sent is not None:
         sent = next_sent(prepared, sent, (state.model, model), state.round, mask_key)
@@ -117,6 +108,7 @@ class _Closing:
         self.last_accepted = {} if restarts else dict(state.last_accepted)
         self.decoder_state = state.decoder_state
         self.outcome = Outcome()
+        self.owns_aggregate = False  # an array that a rule returns may still be the rule's
         previous, columns = state.aggregate, replies.columns
         self._context = Context(
             f=expected_byzantine(prepared, replies.count),
@@ -144,12 +136,32 @@ class _Closing:
             self.last_accepted |= dict.fromkeys(self._devices, LastAccepted(self._state.round + 1))
         if prepared.sparse_rule is not None:
             return self._apply_sparse_rule(prepared.sparse_rule)
+        if self._replies.has_rows:
+            return self._apply_by_blocks(self._replies.take_rows())
         vectors = self._replies.take_vectors()
         if not is_direct:
             self._reconstruct(vectors)
         if prepared.decoder is not None:
             return self._decode(prepared.decoder, vectors)
         return self._apply_rule(vectors)
+
+    def with_zeros(self, values: NDArray[Any], columns: NDArray[Any]) -> NDArray[Any]:
+        """The aggregate of shape (Q,) that has these values in these columns."""
+        aggregate = self._empty_aggregate()
+        aggregate.fill(0)
+        aggregate[columns] = values
+        return aggregate
+
+    def _empty_aggregate(self) -> NDArray[Any]:
+        self.owns_aggregate = True
+        return empty_aggregate(self._prepared)
+
+    def _apply_by_blocks(self, rows: Rows) -> NDArray[Any]:
+        aggregation = self._prepared.experiment.aggregator
+        aggregate = aggregation.by_blocks(rows, self._context, self._empty_aggregate())
+        if self._measured:
+            self._set_distances(squared_distances_to(rows, aggregate))
+        return aggregate
 
     def _apply_rule(self, vectors: NDArray[Any]) -> NDArray[np.float64]:
         """Call the rule, such as the trimmed mean, on the matrix of shape (n, Q)."""
@@ -164,7 +176,7 @@ class _Closing:
         given = vectors
         for clipping in prepared.experiment.aggregator.before:
             given = clipped(clipping, given, self._context, prepared.dtype)
-        aggregate = aggregate_sparse(rule, given, prepared.width, self._context)
+        aggregate = aggregate_sparse(rule, given, self._context, self._empty_aggregate())
         if self._measured:
             self._set_distances(sparse_squared_distances(vectors, aggregate))
         return aggregate
@@ -215,11 +227,6 @@ class _Closing:
         return state, replace(self.outcome, skipped=reason, distances={})
 
 
-def _with_values(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
-    vector[indices] = values
-    return vector
-
-
 def _rule_generator(seed: int, round: int) -> Callable[[], Generator]:
     """A function that makes the random generator of a round's rule in its first call."""
     made: list[Generator] = []
@@ -230,21 +237,3 @@ def _rule_generator(seed: int, round: int) -> Callable[[], Generator]:
         return made[0]
 
     return generator
-
-
-def _is_finite(array: NDArray[np.float64]) -> bool:
-    """Whether all numbers are finite."""
-    # A sum of squares is finite only if all numbers are; but it may overflow.
-    return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
-
-
-@np.errstate(over="ignore")
-def update_norm(model: NDArray[np.float64], new_model: NDArray[np.float64]) -> float:
-    """‖x_{t+1} − x_t‖₂; infinite if its square overflows."""
-    total = 0.0
-    for block in blocks(len(model)):
-        change = new_model[block] - model[block]
-        square = float(np.square(change).sum())
-        # The squares of float32 numbers may leave its range.
-        total += square if 1e-25 < square < inf else np.square(change, dtype=np.float64).sum()
-    return sqrt(total)

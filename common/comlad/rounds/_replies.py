@@ -1,7 +1,8 @@
 """The replies to a round: each is checked, and becomes a row of the matrix for the rule.
 
 Both engines pass every reply to `Replies.accept`. Once the round closes, `close_round` in
-`_close.py` takes the matrix.
+`_close.py` takes the matrix. Long vectors, and sparse ones, stay as they were received if the rule
+can read them so.
 """
 
 from collections.abc import Iterable
@@ -10,12 +11,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.aggregation import Rows
 from comlad.compression import Buffer, mask_for
 from comlad.errors import MessageError, Status
+from comlad.estimators import aggregates_messages
 from comlad.experiment import Prepared
+from comlad.memory import release, reserve, spooled
 from comlad.rounds._plan import RoundPlan, compressors_for
 from comlad.rounds._quorum import ReplyCount, quorum_shortfall
 from comlad.rounds._sparse_rule import SparseVector
+
+# From so many coordinates on, a matrix costs more time and memory than it saves.
+_LONG = 2**18
 
 
 class Replies:
@@ -44,16 +51,17 @@ class Replies:
         # In the order of ids, not of arrival: float addition is not associative.
         self._rows = {device: row for row, device in enumerate(participants)}
         self._missing = set(participants)
-        # The one exception: a rule for sparse vectors gets them as they are, and no matrix.
-        self._sparse: dict[int, SparseVector] = {}
+        # Without a matrix: by device id the indices, or None for all, and the values.
+        self._kept: dict[int, tuple[Any, NDArray[Any]]] = {}
         self._vectors: NDArray[Any] | None = None
         # The coordinates of the matrix's columns; None: all.
         self.columns: NDArray[np.int64] | None = None
         if prepared.aggregates_mask:
             self.columns = mask_for(experiment.compressor, self._width, plan.common_mask_key)
-        if prepared.sparse_rule is None:
+        self.has_rows = self._width >= _LONG and _reads_rows(prepared)
+        if prepared.sparse_rule is None and not self.has_rows:
             width = self._width if self.columns is None else len(self.columns)
-            self._vectors = np.empty((len(participants), width), prepared.dtype)
+            self._vectors = _empty_matrix(len(participants), width, self._dtype)
 
     def accept(self, device: int, value_bytes: Buffer, index_bytes: bytes) -> None:
         """Check the reply of a device, the bytes of its values and indices, and keep its vector.
@@ -74,13 +82,15 @@ class Replies:
         payload.check(width)
         floats, kept = payload.values, payload.indices
         # A wider type may overflow in the row. To search the bytes is faster than `all`.
-        if floats.itemsize > self._dtype.itemsize or 0 in np.isfinite(floats).tobytes():
+        is_wider = floats.itemsize > self._dtype.itemsize
+        if is_wider or len(floats) > _LONG or 0 in np.isfinite(floats).tobytes():
             _require_finite(floats, self._dtype)
         if self._vectors is None:
-            assert kept is not None  # the compressor is a sparsifier
-            # With half of the memory, unless all devices share the array.
-            compact = kept if self.plan.common_mask_key else kept.astype(np.int32)
-            self._sparse[device] = SparseVector(compact, floats)
+            if kept is not None and not self.plan.common_mask_key:  # else all share the array
+                kept = kept.astype(np.int32)
+            if is_wider and self.has_rows:
+                floats = floats.astype(self._dtype)
+            self._kept[device] = kept, spooled(floats)
         elif self.columns is None:
             payload.write_to(self._vectors[self._rows[device]])
         else:
@@ -107,7 +117,7 @@ class Replies:
             self._ignored.add(device)
         elif device in self.accepted:
             self.accepted.remove(device)
-            self._sparse.pop(device, None)
+            self._kept.pop(device, None)
         if device in self._rows:
             self.rejected[device] = reason
 
@@ -128,7 +138,11 @@ class Replies:
 
     def take_sparse(self) -> list[SparseVector]:
         """Remove the accepted vectors for `Prepared.sparse_rule`, in the order of ids."""
-        return [self._sparse.pop(device) for device in sorted(self._sparse)]
+        return [SparseVector(*self._kept.pop(device)) for device in sorted(self._kept)]
+
+    def take_rows(self) -> Rows:
+        """Remove the accepted vectors if `has_rows`, in the order of ids."""
+        return Rows([*map(self._kept.pop, sorted(self._kept))], self._width, self._dtype)
 
     def not_expected(self, device: int) -> MessageError:
         """The error for a reply of a device that has already replied, or does not take part."""
@@ -165,10 +179,27 @@ class Replies:
         return reason
 
 
+def _reads_rows(prepared: Prepared) -> bool:
+    """Check that the rule can read the replies by blocks of columns, and has no shorter way."""
+    experiment = prepared.experiment
+    if prepared.decoder is not None or prepared.sparse_rule is not None or prepared.aggregates_mask:
+        return False
+    return aggregates_messages(experiment.estimator) and experiment.aggregator.reads_rows
+
+
+def _empty_matrix(rows: int, width: int, dtype: np.dtype[Any]) -> NDArray[Any]:
+    if width < _LONG:
+        return np.empty((rows, width), dtype)
+    return np.frombuffer(reserve(rows * width * dtype.itemsize), dtype).reshape(rows, width)
+
+
 @np.errstate(over="ignore", invalid="ignore")
 def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
     """Raise MessageError unless all values are finite in the type of the rule's vectors."""
-    if not (finite := np.isfinite(values.astype(dtype, copy=False))).all():
-        where = int(finite.argmin())
-        in_type = f" in {dtype}" if np.isfinite(values[where]) else ""
-        raise MessageError(f"{values[where]} as value {where}: must be finite{in_type}")
+    for start in range(0, len(values), 4 * _LONG):
+        finite = np.isfinite(values[start : start + 4 * _LONG].astype(dtype, copy=False))
+        if not finite.all():
+            where = start + int(finite.argmin())
+            in_type = f" in {dtype}" if np.isfinite(values[where]) else ""
+            raise MessageError(f"{values[where]} as value {where}: must be finite{in_type}")
+        release(values)

@@ -9,10 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Context, PreAggregator, SparseAggregator
+from comlad.steps import blocks
 
-# Vectors are aggregated in blocks of coordinates, which have about so many values, or a sixteenth
-# of the model's if that is more: temporaries stay small beside the model.
-_BLOCK = 2**16
+# Vectors are aggregated in blocks with at most about so many values and so many coordinates:
+# temporaries stay small beside the model.
+_BLOCK, _WIDTH = 2**16, 2**18
 
 
 class SparseVector(NamedTuple):
@@ -23,29 +24,28 @@ class SparseVector(NamedTuple):
 
 
 def aggregate_sparse(
-    rule: SparseAggregator, vectors: Sequence[SparseVector], dimension: int, context: Context
-) -> NDArray[np.float64]:
-    """The aggregate of the vectors, shape (Q,)."""
+    rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, out: NDArray[Any]
+) -> NDArray[Any]:
+    """Write the aggregate of the vectors into `out`, shape (Q,), and return that."""
     sent = sum(len(vector.indices) for vector in vectors)
-    blocks = 1 + sent // max(_BLOCK, dimension // 16)
-    bounds = np.linspace(0, dimension, blocks + 1).astype(int).tolist()
+    count = 1 + max(sent // _BLOCK, len(out) // _WIDTH)
+    bounds = np.linspace(0, len(out), count + 1).astype(int).tolist()
     cuts = [(vector, np.searchsorted(vector.indices, bounds)) for vector in vectors]
-    aggregates, previous = [], context.previous
+    previous = context.previous
     for block, (start, end) in enumerate(pairwise(bounds)):
         indices = [vector.indices[cut[block] : cut[block + 1]] for vector, cut in cuts]
         values = [vector.values[cut[block] : cut[block + 1]] for vector, cut in cuts]
         part = replace(context, previous=None if previous is None else previous[start:end])
         if context.weights is not None:
             part = replace(part, weights=context.weights.repeat([*map(len, values)]))
-        aggregate = rule.aggregate_sparse(
+        out[start:end] = rule.aggregate_sparse(
             np.concatenate(indices, dtype=np.int64) - start,
             np.concatenate(values, dtype=np.float64),
             context.count(vectors),
             end - start,
             part,
         )
-        aggregates.append(aggregate)
-    return aggregates[0] if len(aggregates) == 1 else np.concatenate(aggregates)
+    return out
 
 
 def clipped(
@@ -64,9 +64,10 @@ def sparse_squared_distances(
     Where a vector is zero, the aggregate adds ‖g‖² less its squares at the vector's indices. The
     distance is then exact to about 1e-8 ‖g‖.
     """
-    whole, squares = float(aggregate @ aggregate), []
+    parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
+    whole, squares = sum(float(part @ part) for part in parts), []
     for indices, values in vectors:
-        there = aggregate[indices]
+        there = aggregate[indices].astype(np.float64, copy=False)
         rest = max(whole - float(there @ there), 0.0)
         there -= values
         squares.append(rest + there @ there)

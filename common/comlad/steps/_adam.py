@@ -6,6 +6,7 @@ from math import sqrt
 import numpy as np
 
 from comlad.config import require
+from comlad.memory import recycled
 from comlad.steps._base import ScheduledStep, blocks
 from comlad.steps._protocol import StepState, Vector
 
@@ -46,15 +47,22 @@ class Adam(ScheduledStep):
         require(0 <= weight_decay < np.inf, "weight_decay", weight_decay, "must be from 0 up")
 
     def __call__(
-        self, model: Vector, aggregate: Vector, round: int, state: StepState
+        self,
+        model: Vector,
+        aggregate: Vector,
+        round: int,
+        state: StepState,
+        out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
+        """Take a `Step`; x_{t+1} is written to `out`, if given, which may be the aggregate."""
         rate, zeros = self.rate(round), np.broadcast_to(0.0, model.shape)
         last_mean, last_squares = state.get(_MEAN, zeros), state.get(_SQUARES, zeros)
         count = state.get(_COUNT, np.zeros(1)) + 1  # k is not t, which also counts skipped rounds
         # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), with less work for each coordinate.
         root = sqrt(1 - self.beta2 ** float(count[0]))
         scale, epsilon = rate * root / (1 - self.beta1 ** float(count[0])), self.epsilon * root
-        new_model, mean, squares = (np.empty_like(model) for _ in range(3))
+        mean, squares = (recycled(len(model), model.dtype) for _ in range(2))
+        new_model = recycled(len(model), model.dtype) if out is None else out
         for block in blocks(model.size):
             gradient = aggregate[block]
             m = np.multiply(self.beta1, last_mean[block], out=mean[block])

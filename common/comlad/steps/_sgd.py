@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from comlad.config import require
+from comlad.memory import recycled
 from comlad.steps._base import ScheduledStep, blocks
 from comlad.steps._protocol import StepState, Vector
 
@@ -45,21 +46,27 @@ class Sgd(ScheduledStep):
         return not self.momentum and not self.weight_decay
 
     def __call__(
-        self, model: Vector, aggregate: Vector, round: int, state: StepState
+        self,
+        model: Vector,
+        aggregate: Vector,
+        round: int,
+        state: StepState,
+        out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
+        """Take a `Step`; x_{t+1} is written to `out`, if given, which may be the aggregate."""
         rate, momentum = self.rate(round), self.momentum
-        if self.is_plain:
+        if self.is_plain and out is None:
             step = rate * aggregate
             return np.subtract(model, step, out=step), {}
-        new_model = np.empty_like(model)
-        new_state = {_MOMENTUM: np.empty_like(model)} if momentum else {}
-        last = state.get(_MOMENTUM, np.broadcast_to(0.0, model.shape))
+        new_model = recycled(len(model), model.dtype) if out is None else out
+        new_state = {_MOMENTUM: recycled(len(model), model.dtype)} if momentum else {}
         for block in blocks(model.size):
             step = aggregate[block]
             if self.weight_decay:
                 step = step + self.weight_decay * model[block]
             if momentum:
-                m = np.multiply(momentum, last[block], out=new_state[_MOMENTUM][block])
+                last = state[_MOMENTUM][block] if _MOMENTUM in state else 0.0
+                m = np.multiply(momentum, last, out=new_state[_MOMENTUM][block])
                 m += step
                 step = step + momentum * m if self.nesterov else m
             np.subtract(model[block], rate * step, out=new_model[block])

@@ -1,0 +1,53 @@
+"""Long vectors as a matrix that is never made, of which rules read a block of columns at a time."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.memory import release
+
+# After so many columns, the pages that were read of vectors in files are given back.
+_RELEASED = 2**20
+
+
+class Rows:
+    """Finite vectors, each where it was received; `rows[:, columns]` is a new array.
+
+    Args:
+        vectors: For each its ascending indices, or None for all, and the values at these.
+        dimension: Q.
+        dtype: Of the blocks.
+    """
+
+    def __init__(
+        self,
+        vectors: Sequence[tuple[NDArray[Any] | None, NDArray[Any]]],
+        dimension: int,
+        dtype: np.dtype[Any],
+    ) -> None:
+        self._vectors, self.dtype = vectors, dtype
+        self.shape, self.size = (len(vectors), dimension), len(vectors) * dimension
+
+    def __len__(self) -> int:
+        return len(self._vectors)
+
+    def __getitem__(self, key: tuple[slice, slice]) -> NDArray[np.floating]:
+        vectors, (start, end, _) = self._vectors[key[0]], key[1].indices(self.shape[1])
+        block = np.empty((len(vectors), end - start), self.dtype)
+        for row, (indices, values) in zip(block, vectors, strict=True):
+            if indices is None:
+                row[:] = values[start:end]
+            else:
+                # Of the same type, or numpy would convert all indices.
+                kept = slice(*indices.searchsorted(np.array([start, end], indices.dtype)))
+                row.fill(0)
+                row[indices[kept] - start] = values[kept]
+            if start // _RELEASED != end // _RELEASED:
+                release(values)
+        return block
+
+
+# Shape (n, Q).
+Matrix = NDArray[np.floating] | Rows
