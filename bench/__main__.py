@@ -1,18 +1,25 @@
 """Measure the speed of comlad, and write docs/speed.md.
 
-python -m bench [--quick] [--only TOPIC ...] [--out docs/speed.md]
+python -m bench [--quick] [--only TOPIC ... | --resume] [--baseline PYTHON] [--out docs/speed.md]
 
-Twelve minutes on two cores, of which nothing else should make use; two with --quick. A speed is
-always compared with that of another program that runs in turns with comlad.
+Less than a quarter of an hour on two cores, of which nothing else should make use; two minutes with
+--quick. Each topic runs in a process of its own, and its table is kept in out/bench. The page has
+the latest table of every topic.
 """
 
 import argparse
+import sys
 import time
+import traceback
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from bench import (
     aggregators,
+    fine_tuning,
     hostile,
     joining,
     large_models,
@@ -21,21 +28,52 @@ from bench import (
     rounds,
     simulation,
 )
-from bench.page import Machine, Topic, write_page
+from bench.page import Machine, Topic, keep_topic, page_of
 
-_TOPICS: dict[str, Callable[[bool], Topic]] = {
+_TOPICS: dict[str, Callable[..., Topic]] = {
     "rounds": rounds.measure,
     "one-process": simulation.measure,
     "many-devices": many_devices.measure,
     "large-models": large_models.measure,
+    "few-bits": large_models.measure_few_bits,
+    "memory": large_models.measure_memory,
     "networks": networks.measure,
+    "fine-tuning": fine_tuning.measure,
     "aggregators": aggregators.measure,
     "hostile": hostile.measure,
     "joining": joining.measure,
 }
+_NOT_QUICK = ("few-bits", "memory", "networks", "fine-tuning")
 
 
 def _main() -> None:
+    options, machine = _parser().parse_args(), Machine.here()
+    directory = Path("out", "bench-quick" if options.quick else "bench")
+    files = {name: directory / f"{name}.json" for name in _TOPICS}
+    usual = [name for name in _TOPICS if not (options.quick and name in _NOT_QUICK)]
+    topics = _TOPICS | {"few-bits": partial(_TOPICS["few-bits"], baseline=options.baseline)}
+    chosen = [
+        name for name in options.only or usual if not options.resume or not files[name].exists()
+    ]
+    for name in chosen:  # so that --resume knows what an interrupted call has left
+        files[name].unlink(missing_ok=True)
+    for name in chosen:
+        started = time.monotonic()
+        try:
+            with ProcessPoolExecutor(1, get_context("spawn")) as process:
+                topic = process.submit(topics[name], options.quick).result()
+        except Exception:  # the other topics can still be measured
+            traceback.print_exc()
+            continue
+        keep_topic(files[name], machine, topic)
+        print(f"{topic}\n\n({name}: {time.monotonic() - started:.0f} s)\n", flush=True)
+    if missing := [name for name in (usual if options.out else chosen) if not files[name].exists()]:
+        sys.exit(f"not measured: {', '.join(missing)}; --resume measures only these")
+    if options.out is not None:
+        options.out.write_text(page_of([files[name] for name in usual]), "utf-8")
+
+
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m bench", description="Measure the speed of comlad."
     )
@@ -45,16 +83,15 @@ def _main() -> None:
     parser.add_argument(
         "--only", nargs="+", choices=_TOPICS, metavar="TOPIC", help=f"of {', '.join(_TOPICS)}"
     )
+    parser.add_argument("--resume", action="store_true", help="skip topics whose table is kept")
+    parser.add_argument(
+        "--baseline",
+        type=Path,
+        metavar="PYTHON",
+        help="the interpreter of an earlier build, to compare with in few-bits",
+    )
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the results as a page")
-    options = parser.parse_args()
-    machine, topics = Machine.here(), []
-    default = [name for name in _TOPICS if not (options.quick and name == "networks")]
-    for name in options.only or default:
-        started = time.monotonic()
-        topics.append(_TOPICS[name](options.quick))
-        print(f"{topics[-1]}\n\n({name}: {time.monotonic() - started:.0f} s)\n", flush=True)
-    if options.out is not None:
-        options.out.write_text(write_page(machine, topics), "utf-8")
+    return parser
 
 
 if __name__ == "__main__":

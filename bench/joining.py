@@ -41,7 +41,7 @@ def measure(quick: bool, interpreters: Sequence[str] = (sys.executable,)) -> Top
     """Measure both orders of start with each interpreter's comlad."""
     rows = []
     for first in ("server", "devices"):
-        runs = [[_seconds(each, first) for each in interpreters] for _ in range(1 if quick else 3)]
+        runs = [[_seconds(each, first) for each in interpreters] for _ in range(1 if quick else 2)]
         for python, seconds in zip(interpreters, zip(*runs, strict=True), strict=True):
             label = f"{first} first" + f", {python}" * (len(interpreters) > 1)
             rows.append((label, median(seconds), max(seconds)))

@@ -1,63 +1,162 @@
-"""Seconds of a round and memory of the server for models of up to 10^7 parameters."""
+"""Seconds of a round and memory of the server for models of up to 10^8 parameters."""
 
+import subprocess
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
+from statistics import mean
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from bench.cluster import WatchedServer, run
+import psutil
+import tomli_w
+
+from bench.cluster import WatchedServer, round_seconds, run
 from bench.loops import Traffic, rounds_per_second
 from bench.page import Cell, Topic
 from bench.timing import medians
 
-__all__ = ["measure"]
+__all__ = ["measure", "measure_few_bits", "measure_memory"]
 
-_PROCESSES, _ROUNDS = 4, 4
-# Label, number of devices, Q and compressor.
-_SPARSE = {"kind": "random-sparsification", "keep": 0.01}
-_CASES: tuple[tuple[str, int, int, dict[str, Any]], ...] = (
+_Tables = dict[str, Any]
+
+_PROCESSES, _ROUNDS = 4, 8
+_KEPT = {"kind": "random-sparsification", "keep": 0.01}
+_SPARSE: _Tables = {"compressor": _KEPT}
+# Label, number of devices, Q and further tables.
+_CASES: tuple[tuple[str, int, int, _Tables], ...] = (
     ("4 devices, 1 % kept", 4, 10**7, _SPARSE),
-    ("4 devices, dense float64", 4, 10**7, {"kind": "identity"}),
+    ("4 devices, dense float64", 4, 10**7, {"rounds": 5}),
     ("100 devices, 1 % kept", 100, 10**6, _SPARSE),
 )
 
 _TEXT = f"""\
-{_PROCESSES} device processes, a quadratic problem and the trimmed mean. The speed is relative to
-a bare gRPC loop that exchanges messages of the same size. *memory* is the server's peak, beyond
-what it needs while it waits for devices, divided by the size of the model in float64 and of the
-messages of a round, which it must have at once."""
+{_PROCESSES} device processes, a quadratic problem that is evaluated in every round, and the trimmed
+mean. *time* is that of a round, without the first, divided by that of a bare gRPC loop which
+exchanges the same bytes in chunks of 1 MiB, computes nothing and leaves malloc as it is. *memory*
+is the server's peak, beyond what it needs while it waits for devices, divided by the size of the
+model and of the replies of a round. With short replies it is at least 2: the server keeps x_t while
+it makes x_{{t+1}}, for slow devices, evaluation and checkpoints, and in case the step fails."""
+
+_BITS_TEXT = f"""\
+The same {_PROCESSES} devices and 10,000,000 parameters, on loopback, where bytes cost least. With 2
+bits the values of replies have `chunk-quantization`, and `[downlink] bits = 2`. *time* is relative
+to the first row. The first round is left out."""
+
+_MEMORY_TEXT = """\
+8 devices in 2 processes, a model of 400 MB in float32, NNM + trimmed mean, and plain SGD. The rule
+reads the replies part by part, where they were received. Dense ones have 3,200 MB, and NNM needs
+all of them before it can mix any; with `comlad-server --spool DIR` they wait in files. The peak is
+the whole resident memory of the server, without the system's cache of these files."""
+# Of server and devices together.
+_MEMORY_NEEDED = 11e9
 
 
 def measure(quick: bool) -> Topic:
     """Compare time and memory with the least that the messages need."""
     rows: list[Sequence[Cell]] = []
-    for label, devices, dimension, compressor in _CASES[: 1 if quick else None]:
-        row = medians(partial(_compare, devices, dimension, compressor), 1 if quick else 3)
-        rows.append((label, dimension, *row))
-    columns = ("", "Q", "seconds per round", "relative speed", "server's peak, MB", "memory")
+    for label, devices, dimension, more in _CASES[: 1 if quick else None]:
+        repeat = 1 if quick or rows else 3
+        rows.append(
+            (label, dimension, *medians(partial(_compare, devices, dimension, more), repeat))
+        )
+    columns = ("", "Q", "seconds per round", "time", "server's peak, MB", "memory")
     return Topic("Large models", _TEXT, columns, rows)
 
 
-def _compare(devices: int, dimension: int, compressor: dict[str, Any]) -> tuple[float, ...]:
-    """Seconds of a round, relative speed, MB of memory, and their ratio to the least."""
-    tables = {
+def measure_few_bits(quick: bool, baseline: Path | None = None) -> Topic:
+    """Compare 2 bits both ways with floats, also with those of another interpreter's comlad."""
+    cases = {
+        "1 % kept, the whole model down": _SPARSE,
+        "1 % kept, 2 bits both ways": _two_bits(_KEPT),
+        "1 % in turns, 2 bits both ways": _two_bits({"kind": "turns", "keep": 0.01}),
+        "all coordinates, 2 bits both ways": _two_bits(None) | {"rounds": 4},
+    }
+    seconds = {}
+    if baseline is not None:
+        label = "an earlier build: 1 % kept, the whole model down"
+        seconds[label] = _seconds_of_build(baseline, _experiment(4, 10**7) | _SPARSE)
+    for label, more in cases.items():
+        run(_experiment(4, 10**7) | more, server=(server := WatchedServer()))
+        seconds[label] = mean(server.round_seconds[1:])
+    first = next(iter(seconds.values()))
+    rows = [(label, own, own / first) for label, own in seconds.items()]
+    return Topic("Two bits both ways", _BITS_TEXT, ("", "seconds per round", "time"), rows)
+
+
+def measure_memory(quick: bool) -> Topic:
+    """Measure the server's peak with 10^8 parameters."""
+    title, dimension = "A hundred million parameters", 10**8
+    if psutil.virtual_memory().available < _MEMORY_NEEDED:
+        return Topic(title, f"Not measured: needs {_MEMORY_NEEDED / 1e9:.0f} GB of memory.", (), ())
+    kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
+    tables: _Tables = _experiment(8, dimension) | {
+        "rounds": 2,
+        "problem": {"kind": kind, "dimension": dimension},
+    }
+    tables["aggregator"] = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+    tables["devices"]["tolerate"] = 2
+    rows = []
+    with TemporaryDirectory(dir=".") as spool:  # the system's directory may be in memory
+        for label, more, options in (
+            ("1 % kept", _SPARSE, ()),
+            ("dense", {}, ()),
+            ("dense, `--spool`", {}, ("--spool", spool)),
+        ):
+            run(tables | more, 4, server := WatchedServer(), ("--checkpoint-every", "0", *options))
+            peak = server.peak_memory / 1e6
+            rows.append((label, server.round_seconds[-1], peak, peak - 4 * dimension / 1e6))
+    columns = ("", "seconds per round", "server's peak, MB", "beyond the model, MB")
+    return Topic(title, _MEMORY_TEXT, columns, rows)
+
+
+def _experiment(devices: int, dimension: int) -> _Tables:
+    return {
         "name": "bench-large",
         "rounds": _ROUNDS,
         "devices": {"count": devices, "deadline_s": 600.0},
         "problem": {"kind": "quadratic", "dimension": dimension},
-        "compressor": compressor,
         "aggregator": {"kind": "trimmed-mean", "trim": devices // 4},
         "step": {"learning_rate": 0.1},
     }
+
+
+def _two_bits(sparsifier: _Tables | None) -> _Tables:
+    quantizer = {"kind": "chunk-quantization", "values": 2}
+    return {
+        "compressor": quantizer if sparsifier is None else [sparsifier, quantizer],
+        "estimator": {"kind": "plain", "biased": True},
+        "downlink": {"bits": 2},
+    }
+
+
+def _compare(devices: int, dimension: int, more: _Tables) -> tuple[float, ...]:
+    """Seconds of a round and MB of memory, each with its ratio to the least."""
     server = WatchedServer()
-    summary = run(tables, devices // _PROCESSES, server)
-    peak = server.peak_memory
-    messages = _ROUNDS * _PROCESSES
-    down, up = (summary["bytes"][way]["message"] // messages for way in ("down", "up"))
-    seconds = summary["wall_seconds"] / _ROUNDS
-    speed = 1 / seconds / rounds_per_second(Traffic(down, up, _PROCESSES), _ROUNDS)
+    summary = run(_experiment(devices, dimension) | more, devices // _PROCESSES, server)
+    rounds, peak, seconds = summary["rounds"], server.peak_memory, mean(server.round_seconds[1:])
+    down, up = (summary["bytes"][way]["message"] // (rounds * _PROCESSES) for way in ("down", "up"))
     return (
         seconds,
-        speed,
+        seconds * rounds_per_second(Traffic(down, up, _PROCESSES), rounds - 1),
         peak / 1e6,
         (peak - server.idle_memory) / (8 * dimension + _PROCESSES * up),
     )
+
+
+def _seconds_of_build(python: Path, tables: _Tables) -> float:
+    with TemporaryDirectory() as directory:
+        Path(directory, "large.toml").write_text(tomli_w.dumps(tables))
+        words = [
+            "run",
+            "large.toml",
+            "--engine",
+            "processes",
+            "--checkpoint-every",
+            "0",
+            "--out",
+            "out",
+        ]
+        command = [str(python.absolute().with_name("comlad")), *words]
+        subprocess.run(command, cwd=directory, check=True, capture_output=True)
+        return mean(round_seconds(Path(directory, "out"))[1:])

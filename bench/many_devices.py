@@ -25,7 +25,7 @@ def measure(quick: bool) -> Topic:
     """Compare runs of 100 and of 1000 devices, for both settings."""
     rows = []
     for setting, label in _LABELS.items():
-        times = medians(partial(_microseconds, setting), 1 if quick else 3)
+        times = medians(partial(_microseconds, setting), 1 if quick else 2)
         for count, own in zip(_SIZES, times, strict=True):
             rows.append((label, count, own * count / 1000, own, times[0] / own))
     columns = ("", "devices", "ms per round", "µs per device", "relative speed")

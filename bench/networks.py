@@ -32,7 +32,7 @@ _EXPERIMENT: dict[str, Any] = {
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     "attack": {"kind": "sign-flip"},
     "step": {"learning_rate": 0.05},
-    "evaluation": {"every": 10**6},  # only after the last round
+    "evaluation": {"every": 10**6, "samples": 200},  # only after the last round
 }
 # In the first rounds libraries allocate memory and start threads.
 _WARM_UP = 3
@@ -42,7 +42,7 @@ _Function = Callable[[], object]
 _TITLE = "Neural networks"
 _TEXT = f"""\
 {_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a convolutional network with 431,080
-parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. Speeds are relative
+parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. *time* is relative
 to the gradients of the same {_DEVICES} batches in a plain PyTorch loop on all cores, without
 devices, bytes or aggregation. ByzFL 0.0.11 runs its own training loop with the same model,
 batches and rule."""
@@ -50,7 +50,7 @@ batches and rule."""
 
 def measure(quick: bool) -> Topic:
     """Compare both engines and ByzFL with the gradients alone."""
-    rounds, repeat = (5, 1) if quick else (20, 2)
+    rounds = 5 if quick else 20
     try:
         prepared = prepare(read_experiment({**_EXPERIMENT, "rounds": rounds + _WARM_UP}))
     except ConfigError as error:  # without PyTorch or the images
@@ -58,21 +58,17 @@ def measure(quick: bool) -> Topic:
     batches = _batches(prepared)
     plain = _plain_loops(batches)
     byzfl = {} if find_spec("byzfl") is None else _byzfl_loops(batches)
-    runs = []
-    for _ in range(repeat):
-        times = _time_in_process(prepared, plain | byzfl)
-        run = {
-            "gradients alone": min(times[name] for name in plain),
-            "comlad, one process": times["round"],
-            f"comlad, {_DEVICES} device processes": _time_processes(prepared),
-        }
-        if byzfl:
-            run["ByzFL"] = min(times[name] for name in byzfl)
-        runs.append(run)
-    results = {name: median(run[name] for run in runs) for name in runs[0]}
-    gradients = results["gradients alone"]
-    rows = [(name, 1e3 * seconds, gradients / seconds) for name, seconds in results.items()]
-    return Topic(_TITLE, _TEXT, ("", "ms per round", "relative speed"), rows)
+    times = _time_in_process(prepared, plain | byzfl)
+    gradients = min(times[name] for name in plain)
+    results = {
+        "gradients alone": gradients,
+        "comlad, one process": times["round"],
+        f"comlad, {_DEVICES} device processes": _time_processes(prepared),
+    }
+    if byzfl:
+        results["ByzFL"] = min(times[name] for name in byzfl)
+    rows = [(name, 1e3 * seconds, seconds / gradients) for name, seconds in results.items()]
+    return Topic(_TITLE, _TEXT, ("", "ms per round", "time"), rows)
 
 
 def _time_in_process(prepared: Prepared, others: dict[str, _Function]) -> dict[str, float]:

@@ -1,17 +1,18 @@
 """The page of measured speeds, docs/speed.md."""
 
+import json
 import os
 import platform
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from textwrap import fill
 
 import numpy as np
 
-__all__ = ["Cell", "Machine", "Topic", "write_page"]
+__all__ = ["Cell", "Machine", "Topic", "keep_topic", "page_of", "write_page"]
 
 _INTRODUCTION = """\
 How fast comlad is, beside programs that do the least that the same work needs. `make bench`
@@ -19,7 +20,7 @@ measures all of it and writes this page.
 
 *Relative speed* is comlad's speed divided by that of another program: 1 is as fast, 0.5 takes twice
 as long. Both ran in turns on the same machine, so that it depends much less on the machine than
-seconds do. Numbers are medians of a few runs; differences of a tenth are noise."""
+seconds do. Numbers are from one to seven runs; differences of a tenth are noise."""
 
 Cell = str | int | float
 
@@ -83,6 +84,22 @@ def write_page(machine: Machine, topics: Sequence[Topic]) -> str:
     """The whole page in Markdown."""
     parts = ["# Speed", _INTRODUCTION, _wrapped(str(machine)), *map(str, topics)]
     return "\n\n".join(parts) + "\n"
+
+
+def keep_topic(file: Path, machine: Machine, topic: Topic) -> None:
+    """Write a topic to a file for `page_of`."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(json.dumps([asdict(machine), asdict(topic)]))
+
+
+def page_of(files: Sequence[Path]) -> str:
+    """The page of kept topics; one of another day, commit or machine than the first says so."""
+    kept = [json.loads(file.read_text()) for file in files]
+    first, topics = Machine(**kept[0][0]), []
+    for where, fields in kept:
+        machine, topic = Machine(**where), Topic(**fields)
+        topics.append(topic if machine == first else replace(topic, text=f"{topic.text} {machine}"))
+    return write_page(first, topics)
 
 
 def _wrapped(paragraph: str) -> str:

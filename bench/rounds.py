@@ -24,7 +24,7 @@ _LABELS = {
 
 
 # The number of rounds by Q; if quick, the small one only.
-_ROUNDS = ({100: 1000, 100_000: 100}, {100: 300})
+_ROUNDS = ({100: 500, 100_000: 50}, {100: 300})
 
 
 def measure(quick: bool) -> Topic:
@@ -32,7 +32,7 @@ def measure(quick: bool) -> Topic:
     rows = []
     for setting, label in _LABELS.items():
         for dimension, rounds in _ROUNDS[quick].items():
-            row = _compare(setting, dimension, rounds, 1 if quick else 3)
+            row = _compare(setting, dimension, rounds, 1 if quick else 2)
             rows.append((label, dimension, *row))
     columns = ("", "Q", "rounds per second", "bare loop", "loop with arithmetic")
     return Topic("Ten devices", _TEXT, columns, rows)

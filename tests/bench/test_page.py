@@ -1,7 +1,9 @@
 import re
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 
-from bench.page import Cell, Machine, Topic, write_page
+from bench.page import Cell, Machine, Topic, keep_topic, page_of, write_page
 
 _MACHINE = Machine(
     date="2031-02-03",
@@ -57,3 +59,14 @@ def test_the_machine_is_known() -> None:
 
     assert machine.processor
     assert re.fullmatch(r"[0-9a-f]{7,40}(-dirty)?|unknown", machine.commit)
+
+
+def test_a_kept_topic_of_another_commit_names_it(tmp_path: Path) -> None:
+    topic = Topic("Ten devices", "What was run.", ("", "Q", "ms"), [("mean", 7, 7.0)])
+    keep_topic(tmp_path / "a", _MACHINE, topic)
+    keep_topic(tmp_path / "b", replace(_MACHINE, commit="def5678"), topic)
+
+    page = page_of([tmp_path / "a", tmp_path / "b"])
+
+    assert page.startswith(write_page(_MACHINE, [topic]))
+    assert page.count("def5678") == 1

@@ -1,0 +1,41 @@
+"""A problem in float32 without data, so that a large model is all that takes memory."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.random import Generator
+from numpy.typing import NDArray
+
+from comlad.problems import Data, Objective
+
+__all__ = ["Float32Quadratic"]
+
+
+@dataclass(frozen=True)
+class Float32Quadratic:
+    """f_k(x) = (k + 1)/2 · ‖x‖², from a random x_0."""
+
+    dimension: int
+
+    def load(self, subsets: int, seed: int) -> Data:
+        return Data({"subsets": np.array([subsets])})
+
+    def objective(self, data: Data) -> Objective:
+        return _Squares(self.dimension)
+
+
+@dataclass
+class _Squares(Objective):
+    dimension: int = 0
+
+    dtype = np.dtype(np.float32)
+
+    def initial(self, rng: Generator) -> NDArray[Any]:
+        return rng.random(self.dimension, np.float32)
+
+    def gradients(self, model: NDArray[Any], subsets: NDArray[np.intp]) -> NDArray[Any]:
+        return np.outer((subsets + 1).astype(np.float32), model)
+
+    def loss(self, model: NDArray[Any]) -> float:
+        return float(model @ model) / 2
