@@ -293,3 +293,16 @@ def test_a_damaged_checkpoint_is_refused_before_anything_is_written(tmp_path: Pa
 
     assert caught.value.status == 2
     assert (tmp_path / "rounds.jsonl").read_bytes() == before
+
+
+@pytest.mark.long
+def test_a_compressed_downlink_continues_after_a_kill_and_a_stop(tmp_path: Path) -> None:
+    tables = DEVICE_STATES | {
+        "problem": {"kind": "linear-regression", "dimension": 100},
+        "downlink": {"bits": 2},
+    }
+
+    summary = run_with_restarts(tables, tmp_path, [signal.SIGKILL, signal.SIGTERM], rounds=20)
+
+    uninterrupted = run(prepared(tables, summary["rounds"]), tmp_path / "uninterrupted")
+    assert summary["model_sha256"] == uninterrupted["model_sha256"]

@@ -46,3 +46,11 @@ def test_loopback_gives_the_results_of_the_simulation(
     assert sum(array.size for array in load_file(ours).values()) == len(
         np.load(ours.with_name("model.npy"))
     )
+
+
+def test_devices_compute_the_first_model_of_a_compressed_downlink(tmp_path: Path) -> None:
+    prepared = prepare(read_experiment(TABLES | {"downlink": {"bits": 2}}))
+
+    summary = compare_engines(prepared, tmp_path, 5)
+
+    assert summary["bytes"]["down"]["payload"] < 4 * prepared.objective.dimension

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.compression import Payload, chain_stages
+from comlad.compression import ChunkQuantization, Payload, chain_stages
 from comlad.config import require
 from comlad.errors import MessageError
 
@@ -42,6 +42,8 @@ class QuantizerRange:
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload:
         quantizer = chain_stages(view.compressor)[-1]
+        if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the length
+            return view.compress(self.factor * view.honest)
         if not (count := getattr(quantizer, "scale_count", 0)):
             vector = view.honest.copy()
             vector[np.abs(vector).argmax()] *= self.factor

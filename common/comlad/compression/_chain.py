@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ from comlad.compression._identity import Identity
 from comlad.compression._payload import Buffer, Indices, Payload
 from comlad.compression._protocol import (
     Compressor,
+    DataIndependentSparsifier,
     Draws,
     HasErrorBounds,
     MaskScope,
@@ -74,7 +75,18 @@ class Chain:
             self.second.check(self.first.kept_count(dimension))
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        sparse = self.first.compress(vector, draws)
+        return self._compress_values(self.first.compress(vector, draws), draws)
+
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        return cast("DataIndependentSparsifier", self.first).draw_indices(dimension, draws)
+
+    def compress_kept(
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
+    ) -> Payload:
+        first = cast("DataIndependentSparsifier", self.first)
+        return self._compress_values(first.compress_kept(dimension, indices, values, draws), draws)
+
+    def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
         if sparse.indices is None or dense.indices is not None:
             requirement = "the payload of the first must have indices, that of the second none"

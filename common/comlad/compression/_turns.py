@@ -60,8 +60,16 @@ class Turns(BaseSparsifier):
         return _turn(key, dimension, self.kept_count(dimension))
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        indices = self.mask(len(vector), draws.mask_key)
-        return self._payload(len(vector), indices, vector[indices], draws)
+        indices = self.draw_indices(len(vector), draws)
+        return self.compress_kept(len(vector), indices, vector[indices], draws)
+
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        return self.mask(dimension, draws.mask_key)
+
+    def compress_kept(
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
+    ) -> Payload:
+        return self._payload(dimension, indices, values, draws)
 
     def delta(self, dimension: int) -> float | None:
         return None

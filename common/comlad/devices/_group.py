@@ -11,7 +11,7 @@ from numpy.random import Generator
 
 from comlad.attacks import Attack, PoisonsData, ScalesOwnVector, StatefulAttack
 from comlad.coding import Coding, coded_dtype
-from comlad.compression import Compressor, Draws
+from comlad.compression import Compressor, Draws, chain_stages
 from comlad.config import error_context, invalid, require
 from comlad.datasets import is_on_devices
 from comlad.devices._local_steps import with_local_steps
@@ -192,7 +192,7 @@ class DeviceGroup:
             and (self.attack is None or self.attack_factor is not None)
             and has_shortcut(type(self.local_objective), "gradients", "gradients_at")
             and has_shortcut(type(self.coding), "encode", "coordinate_wise")
-            and has_shortcut(type(self.compressor), "compress", "compress_kept")
+            and has_shortcut(type(chain_stages(self.compressor)[0]), "compress", "compress_kept")
         )
 
     @cached_property

@@ -59,3 +59,14 @@ def test_without_a_range_the_largest_coordinate_is_multiplied(table: dict[str, A
     expected = OWN.copy()
     expected[np.abs(OWN).argmax()] *= 1000
     assert vector.tolist() == expected.tolist()
+
+
+def test_multiplies_the_scales_of_all_chunks() -> None:
+    view = view_of(
+        [OWN, OWN], compressor=COMPRESSORS.read({"kind": "chunk-quantization", "chunk": 8})
+    )
+
+    payload = QuantizerRange(1024)(view)
+
+    assert isinstance(payload, Payload)
+    assert np.array_equal(dense(payload), 1024 * dense(view.compress(OWN)))

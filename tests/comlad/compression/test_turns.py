@@ -7,6 +7,7 @@ import pytest
 from samples import small
 
 from comlad.compression import Turns
+from comlad.devices import local_group
 from comlad.rng import keyed_numbers
 from comlad.session import simulate
 
@@ -35,3 +36,21 @@ def test_a_run_changes_other_coordinates_in_each_round() -> None:
     prepared = small(compressor={"kind": "turns", "keep": 2}, estimator={"kind": "ef14"})
 
     assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]
+
+
+@pytest.mark.parametrize("kind", ["turns", "random-sparsification", "top-k"])
+def test_a_chain_gives_the_same_from_the_kept_coordinates_alone(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = small(
+        problem={"kind": "quadratic", "dimension": 100},
+        coding={"load": 1},
+        estimator={"kind": "plain", "biased": True},
+        compressor=[{"kind": kind, "keep": 9}, {"kind": "qsgd", "levels": 3}],
+    )
+    expected = [state.model for state, _ in simulate(prepared)]
+
+    monkeypatch.setattr("comlad.devices._group._LARGE", 1)
+
+    assert local_group(prepared).computes_only_kept == (kind != "top-k")
+    assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)
