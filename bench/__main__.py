@@ -25,6 +25,7 @@ from bench import (
     large_models,
     many_devices,
     networks,
+    privacy,
     rounds,
     simulation,
 )
@@ -42,6 +43,7 @@ _TOPICS: dict[str, Callable[..., Topic]] = {
     "aggregators": aggregators.measure,
     "hostile": hostile.measure,
     "joining": joining.measure,
+    "privacy": privacy.measure,
 }
 _NOT_QUICK = ("few-bits", "memory", "networks", "fine-tuning")
 

@@ -130,7 +130,9 @@ class LoopbackServer:
         experiment = self._prepared.experiment
         code = tuple(path.parent for path in python_files(experiment))
         data = self._prepared.device_source or None
-        client = Client(self.address, group, keys=keys, code=code, data=data)
+        client = Client(
+            self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
+        )
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, Command)

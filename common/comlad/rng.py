@@ -53,6 +53,7 @@ class Purpose(IntEnum):
     SAMPLING = 2
     GUESS = 3  # a permutation, by a Byzantine device that is sent only its own subsets
     HELD_OUT = 4  # the samples of its own that it holds out
+    PRIVACY = 5  # the noise of [privacy], in simulated runs only
 
 
 def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:

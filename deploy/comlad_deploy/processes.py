@@ -293,6 +293,8 @@ def _device_commands(
     if prepared.device_data:
         options += ["--data", prepared.device_source]
     honest_options = [*options, "--report"] if prepared.reporting else options
+    if experiment.privacy is not None:
+        honest_options = [*honest_options, "--simulate-privacy"]
     commands = [
         _DeviceCommand(ids, _device_program("comlad_device", ids, honest_options)) for ids in honest
     ]

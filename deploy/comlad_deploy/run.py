@@ -124,10 +124,8 @@ def run_file(
     weight_warnings = prepared.check_weights() if attended is None else []
     for warning in (*run_warnings(prepared), *weight_warnings):
         logger.warning("%s", warning)
-    if not as_json and (description := prepared.describe_data()):
-        print(f"data: {description}", flush=True)
-    if not as_json and (participants := describe_participants(experiment.devices)):
-        print(f"devices: {participants}", flush=True)
+    if not as_json:
+        _print_setting(prepared)
     with tracked(track, directory, hidden=as_json) as start_tracker:
         with progress(experiment.name, experiment.rounds, hidden=as_json) as show:
 
@@ -233,6 +231,15 @@ def run_prepared(
             resumed=resumed,
             before_round=check_signals,
         )
+
+
+def _print_setting(prepared: Prepared) -> None:
+    if description := prepared.describe_data():
+        print(f"data: {description}", flush=True)
+    if participants := describe_participants(prepared.experiment.devices):
+        print(f"devices: {participants}", flush=True)
+    for line in prepared.describe_privacy():
+        print(f"privacy: {line}", flush=True)
 
 
 def _warn_of_other_decoding(undecoded: Sequence[int], directory: Path, rounds: int) -> None:

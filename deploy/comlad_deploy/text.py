@@ -3,9 +3,11 @@
 import math
 from collections.abc import Mapping
 from pathlib import Path
+from textwrap import wrap
 from typing import Any
 
 from comlad.config import write_ids
+from comlad.experiment import SIMULATED
 from comlad.runs import BYTE_UNITS, Finding, printable
 
 __all__ = [
@@ -106,6 +108,8 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         lines.append(f"  decoding  failed in {summary['decode_failed']} rounds")
     if "audit" in summary:
         lines += _describe_audits(summary)
+    if "privacy" in summary:
+        lines += _describe_privacy(summary["privacy"])
     unlike = summary.get("unlike", {})
     for build in dict.fromkeys(unlike.values()):
         ids = write_ids(sorted(int(device) for device in unlike if unlike[device] == build))
@@ -116,6 +120,15 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         lines.append(f"  stopped   {summary['stopped']}")
     lines += [f"  warning   {warning}" for warning in summary.get("warnings", ())]
     return "\n".join(lines)
+
+
+def _describe_privacy(privacy: Mapping[str, Any]) -> list[str]:
+    promise = "epsilon = {epsilon:g}, delta = {delta:g} for each record in {rounds} rounds"
+    details = [SIMULATED]
+    if privacy["mode"] == "protected":
+        limits = wrap(f"not covered: {'; '.join(privacy['not_covered'])}", 88)
+        details = [f"against {privacy['against']}", *limits]
+    return [f"  privacy   {promise.format(**privacy)}", *(f"{'':12}{line}" for line in details)]
 
 
 def _describe_audits(summary: Mapping[str, Any]) -> list[str]:

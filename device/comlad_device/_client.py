@@ -44,7 +44,9 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
+from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
+from comlad_device._protection import check_privacy, protected_group
 from comlad_device._reporter import Reporter
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_dataset, fetch_estimator_state
 from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
@@ -79,6 +81,8 @@ class Client:
         keepalive_s: Seconds between pings on an idle connection.
         state: The directory in which the devices' states outlive this process; None: none. "auto":
             `default_directory()` until the run is over, if the devices have an optimizer.
+        ledger: That of the devices' own samples; they then join only protected runs.
+        simulates_privacy: Whether they may use these samples in a run with simulated [privacy].
     """
 
     server: str
@@ -94,6 +98,8 @@ class Client:
     state: Path | Literal["auto"] | None = None
     _files: StateFiles | None = None
     _has_loaded: bool = False  # or has tried to, in this run
+    ledger: Ledger | None = None
+    simulates_privacy: bool = False
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
     _token: bytes = b""  # of the current stream
     _datasets: dict[bytes, Arrays] = field(default_factory=dict)  # by SHA-256, the latest only
@@ -101,6 +107,7 @@ class Client:
     _arithmetic: Arithmetic | None = None  # kept, since it takes the time of a gradient
     _model: ModelCopy | None = None  # with a compressed downlink
     _reporter: Reporter | None = None
+    _protected: DeviceGroup | None = None  # kept with its last vectors, which cost nothing again
     _history: StateHistory = field(default_factory=StateHistory)
     _committed: CommittedStates | None = None  # if audits need the estimator states
 
@@ -112,10 +119,13 @@ class Client:
         Raises:
             ServerRefusedError: The server refused the devices, or its messages are invalid.
             NoServerError: The server could not be reached within `give_up_s`.
-            ConfigError: The keys cannot be read, or the directory of the state cannot be used.
+            ConfigError: The keys cannot be read, the directory of the state cannot be used, or the
+                ledger refuses the run or a round.
         """
         try:
             rounds = await self._train_until_over()
+            if self.ledger is not None:
+                self.ledger.finish()
             if self._files is not None and self.state == "auto":
                 self._files.delete()
             return rounds
@@ -198,10 +208,18 @@ class Client:
         if response.WhichOneof("event") != "welcome":
             raise MessageError("the stream does not begin with Welcome")
         welcome = decode_welcome(response.welcome, self.devices, self.code)
-        run = replace(welcome, rounds=0, evaluation_every=1)  # these may change in a resumed run
+        check_privacy(
+            welcome,
+            self.attack,
+            has_ledger=self.ledger is not None,
+            simulates=self.simulates_privacy,
+            reports=self.reports,
+        )
+        # These may change in a resumed run; with [privacy] other rounds are another promise.
+        run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
             self._last_welcome, self._history = run, StateHistory()
-            self._own_data = self._arithmetic = self._model = None
+            self._own_data = self._arithmetic = self._model = self._protected = None
             self._close_files()
             commits = welcome.audited and needs_commitments(welcome.estimator)
             self._committed = CommittedStates() if commits else None
@@ -214,9 +232,13 @@ class Client:
             self._own_data = OwnData(welcome, self.data, self.attack, reports=self.reports)
         arrays = self._own_data.arrays or await self._fetch_dataset(channel, welcome)
         group = welcome.group(arrays, self.attack, self.secrets)
+        if self.ledger is not None:
+            group = self._protected or protected_group(welcome, group, arrays, self.ledger)
+            self._protected = group
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.objective)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
+        claims = claims._replace(adds_noise=group.mechanism is not None)
         if welcome.downlink_bits is not None:
             self._model = self._model or ModelCopy(welcome, group.objective)
             claims = claims._replace(model_id=self._model.id)

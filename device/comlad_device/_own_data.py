@@ -67,8 +67,17 @@ class OwnData:
             devices = tuple(range(welcome.device_count))
             reason = "the attack computes the vectors of all devices from their data:"
             context = error_context(reason)
+        private = attack is None and welcome.privacy is not None and welcome.privacy.is_protected
         with context:
-            self._unscaled = read_device_samples(welcome.problem, source, devices)
+            self._unscaled = read_device_samples(welcome.problem, source, devices, private=private)
+        for device, own in self._unscaled.items():
+            if own.is_empty is not None and own.is_empty.any():
+                logger.warning(
+                    "device %d: %d of %d samples add nothing, since their %r is none of the "
+                    "experiment's classes, or no number; the first is sample %d",
+                    *(device, own.is_empty.sum(), len(own.labels), welcome.problem.label),
+                    own.is_empty.argmax() + 1,
+                )
         for warning in device_column_warnings(welcome.problem, self._unscaled):
             logger.warning("%s", warning)
         self.encode(welcome)

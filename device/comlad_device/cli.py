@@ -41,12 +41,54 @@ def main(arguments: list[str] | None = None) -> None:
         "tell the server the numbers of samples, and loss and accuracy on that part; without this "
         "compressed vectors leave the device, and at the start rounded scales of the columns",
     )
-    run_program("comlad-device", parser.parse_args(arguments), _reporting_client)
+    _add_privacy_options(parser)
+    run_program("comlad-device", parser.parse_args(arguments), _client_with_own_data)
 
 
-def _reporting_client(options: argparse.Namespace) -> "Client":
+def _add_privacy_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("differential privacy")
+    group.add_argument(
+        "--ledger",
+        type=Path,
+        metavar="FILE",
+        help="join only runs with [privacy], add secret noise, and enter in this file what each "
+        "run spends; keep one file for as long as the records of --data",
+    )
+    group.add_argument(
+        "--max-epsilon",
+        type=float,
+        metavar="E",
+        help="the budget of all runs in --ledger together; nothing is sent beyond it",
+    )
+    group.add_argument(
+        "--delta",
+        type=float,
+        default=1e-5,
+        metavar="D",
+        help="the delta of that budget, whatever an experiment has (default: %(default)g)",
+    )
+    group.add_argument(
+        "--simulate-privacy",
+        action="store_true",
+        help="use --data in a run whose noise follows from the seed, and protects nobody",
+    )
+
+
+def _client_with_own_data(options: argparse.Namespace) -> "Client":
+    from comlad.experiment import NO_REPORTS
+    from comlad_device._ledger import Ledger
+
     client = honest_client(options)
-    client.reports = options.report
+    client.reports, client.simulates_privacy = options.report, options.simulate_privacy
+    if options.ledger is None and options.max_epsilon is None:
+        return client
+    if None in (options.ledger, options.max_epsilon, options.data):
+        raise ConfigError("--ledger FILE, --max-epsilon E and --data DATA: must be given together")
+    if options.report:
+        raise ConfigError(NO_REPORTS)
+    if options.simulate_privacy:
+        raise ConfigError("--simulate-privacy: must be without --ledger")
+    client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
     return client
 
 

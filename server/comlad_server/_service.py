@@ -225,6 +225,9 @@ class TrainingService:
                     needs_samples=needs_samples,
                     columns=self._open_columns,
                 )
+                if self._prepared.experiment.privacy is not None and not counts.adds_noise:
+                    reason = "a Ready without adds_noise: devices must follow Welcome.privacy"
+                    raise MessageError(reason, Status.FAILED_PRECONDITION)
                 if event := await self._fingerprints.compare(stream.devices, counts.arithmetic):
                     self._connections.note_arithmetic(event)
                 if self._audits is not None:

@@ -290,6 +290,10 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
             changed = next(k for k in {"kind": None} | new | old if old.get(k) != new.get(k))
             old, new, key = old.get(changed), new.get(changed), f"[{name}] {changed}"
         right = "left out" if old is None else repr(old)
+        if key == "rounds" and "privacy" in earlier:
+            reason = "with [privacy] other rounds are a new promise; begin a run with start_from, "
+            reason += "which devices join anew if their ledgers allow it"
+            raise invalid(key, new, f"must be {right}, as in the run of the checkpoint: {reason}")
         requirement = (
             f"must be {right}, as in the run of the checkpoint; only name, rounds, [evaluation], "
             'deadline_s, too_few, repeats, samples, cap and, unless too_few = "skip", '

@@ -4,14 +4,18 @@ import argparse
 import asyncio
 import logging
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
 
 from comlad.config import add_change_options
+from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
+    SIMULATED,
+    Experiment,
     describe_participants,
     prepare,
     read_experiment_file,
@@ -39,6 +43,7 @@ def main(arguments: list[str] | None = None) -> None:
     threadpool_limits(1)
     try:
         experiment = read_experiment_file(options.experiment, options.set)
+        experiment = _with_privacy_mode(experiment, simulates=options.simulate_privacy)
         server_options = ServerOptions(
             listen=options.listen,
             out=options.out or Path("out", experiment.name),
@@ -67,6 +72,8 @@ def main(arguments: list[str] | None = None) -> None:
             logger.info("data: %s", description)
         if participants := describe_participants(experiment.devices):
             logger.info("devices: %s", participants)
+        for line in prepared.describe_privacy():
+            logger.log(logging.WARNING if line == SIMULATED else logging.INFO, "privacy: %s", line)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _set_memory(options.spool)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -92,6 +99,16 @@ def _set_memory(spool: Path | None) -> None:
     except OSError as error:
         raise ConfigError(f"--spool {spool}: cannot write there ({error})") from error
     keep_freed_memory()
+
+
+def _with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
+    """The experiment, by default protected if it has [privacy] and devices have their own data."""
+    if (privacy := experiment.privacy) is None:
+        return experiment
+    if simulates:
+        privacy.check_simulated()
+    protects = is_on_devices(experiment.problem) and not simulates
+    return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -190,6 +207,12 @@ def _parser() -> argparse.ArgumentParser:
         type=float,
         metavar="SECONDS",
         help="log a table of the devices at this interval and at the end",
+    )
+    parser.add_argument(
+        "--simulate-privacy",
+        action="store_true",
+        help="if the experiment has [privacy], let the noise follow from the seed: the run can be "
+        "repeated, and protects nobody",
     )
     add_keepalive_option(parser)
     add_log_options(parser)

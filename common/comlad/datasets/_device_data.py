@@ -37,7 +37,7 @@ _PLACE = "{device}"
 
 
 def read_device_samples(
-    problem: "SampleData", source: str, devices: Sequence[int]
+    problem: "SampleData", source: str, devices: Sequence[int], *, private: bool = False
 ) -> dict[int, Samples]:
     """Read and arrange the samples of some devices; returns them by ascending id, unscaled.
 
@@ -45,6 +45,7 @@ def read_device_samples(
         problem: The problem with all that the server expects.
         source: Named as in the key `data`, with {device} in place of the device's id.
         devices: The ids of the devices.
+        private: Whether a wrong label makes a sample empty, in place of an error.
 
     Raises:
         ConfigError: The samples of a device cannot be read, or do not fit the problem.
@@ -57,7 +58,8 @@ def read_device_samples(
         # Runs a Python file only if the option names it.
         own = load_parts({"data": source.replace(_PLACE, str(device))})["data"]
         found = replace(read_samples(own, problem.label), test=None)
-        samples[device] = encoding.arranged(own, found)
+        arrange = encoding.arranged_privately if private else encoding.arranged
+        samples[device] = arrange(own, found)
     return samples
 
 
@@ -79,12 +81,14 @@ def device_arrays(problem: "SampleData", samples: Mapping[int, Samples], subsets
     parts = [problem.encoded(encoding, own.features, own.labels) for own in samples.values()]
     sizes = np.zeros(subsets, np.int64)
     sizes[list(samples)] = [len(part["labels"]) for part in parts]
+    empty = [own.is_empty for own in samples.values() if own.is_empty is not None]
     return {
         "features": _joined([part["features"] for part in parts]),
         "labels": np.concatenate([part["labels"] for part in parts]),
         "sizes": sizes,
         "scales": 1 / np.maximum(sizes, 1),
         **problem.class_arrays(encoding),
+        **({"is_empty": np.concatenate(empty)} if empty else {}),
     }
 
 

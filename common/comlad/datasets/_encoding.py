@@ -104,6 +104,30 @@ class Encoding:
         )
         return replace(samples, features=features, labels=self.coded(source, labels), test=test)
 
+    def arranged_privately(self, source: str, samples: Samples) -> Samples:
+        """Arrange samples without an error that depends on a value; a wrong label empties one.
+
+        A server names the label's column and the classes. If a device left at a label of no class,
+        the server could ask for any value of any column whether some sample has it.
+
+        Raises:
+            ConfigError: They have other columns or another shape.
+        """
+        right = "must not be a LIBSVM file with --ledger: one sample can decide its width"
+        require(not samples.omits_zeros, "data", source, right)
+        features = self.arranged_features(source, samples)
+        found, inverse = np.unique(samples.labels, return_inverse=True)
+        names = [normal_name(_name(label)) for label in found.tolist()]
+        if self.classes is None:
+            values = [float(label) if is_number(str(label)) else np.nan for label in found.tolist()]
+        else:
+            codes = {normal_name(name): code for code, name in enumerate(self.classes)}
+            values = [codes.get(name, np.nan) for name in names]
+        labels = np.array(values)[inverse]
+        is_empty = ~np.isfinite(labels)
+        labels = np.where(is_empty, 0, labels).astype(np.int64 if self.classes else np.float64)
+        return replace(samples, features=features, labels=labels, is_empty=is_empty)
+
     def scaled(self, features: Array, labels: Array) -> dict[str, Array]:
         """The arrays `features` and `labels` of arranged samples."""
         return {

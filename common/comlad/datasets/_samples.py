@@ -33,6 +33,7 @@ class Samples:
         columns: The names of the features, if the source has columns.
         omits_zeros: Whether the source may lack the last features, if they are 0 in all samples.
         has_labels: False for samples whose labels are to be predicted; `labels` are then zeros.
+        is_empty: With a ledger, the samples that add nothing to a gradient, shape (m,).
     """
 
     features: Array
@@ -42,6 +43,7 @@ class Samples:
     columns: tuple[str, ...] | None = None
     omits_zeros: bool = False
     has_labels: bool = True
+    is_empty: Array | None = None
 
     @classmethod
     def checked(

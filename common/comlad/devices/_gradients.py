@@ -113,6 +113,10 @@ def compute_gradients(
         objective: As for `coded_gradients`.
     """
     model, full = assignment.model, assignment.full_round
+    if group.mechanism is not None:  # each device has one subset, and uses all its samples
+        objective, subsets = objective or group.objective, batch.subsets[:, 0]
+        noisy = group.mechanism(objective, model, subsets, batch.keys, assignment.round)
+        return [LocalGradient(model, vector) for vector in noisy]
     if group.local.optimizer is not None:
         return _model_changes(group, batch, model, states, objective or group.objective)
     gradients = coded_gradients(group, batch, model, objective)

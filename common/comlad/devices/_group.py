@@ -26,6 +26,7 @@ from comlad.experiment import (
     byzantine_devices,
     draw_participants,
 )
+from comlad.privacy import Mechanism
 from comlad.problems import Data, Objective
 from comlad.registry import has_shortcut
 from comlad.rng import Purpose, device_generator, device_key, restart
@@ -125,6 +126,7 @@ class DeviceGroup:
         local: The steps that a device makes in a round, with the learning rate set.
         secrets: For omniscient attacks, and to know who is Byzantine in a round. None: all devices
             of a group with an attack are, in every round.
+        mechanism: With [privacy], computes the noisy vectors that replace gradients.
     """
 
     objective: Objective
@@ -138,6 +140,7 @@ class DeviceGroup:
     batch: int | None = None
     local: Local = field(default_factory=Local)
     secrets: Secrets | None = None
+    mechanism: Mechanism | None = None
 
     @cached_property
     def dtype(self) -> np.dtype[Any]:
@@ -188,6 +191,7 @@ class DeviceGroup:
         return (
             self.objective.dimension >= _LARGE
             and self.batch is None
+            and self.mechanism is None
             and sends_gradients(self.estimator)
             and (self.attack is None or self.attack_factor is not None)
             and has_shortcut(type(self.local_objective), "gradients", "gradients_at")
@@ -272,4 +276,5 @@ def honest_group(prepared: Prepared) -> DeviceGroup:
         batch=prepared.batch,
         local=experiment.local,
         secrets=secrets,
+        mechanism=experiment.privacy.simulated(experiment.rounds) if experiment.privacy else None,
     )

@@ -15,6 +15,13 @@ from comlad.experiment._evaluation import Evaluation
 from comlad.experiment._experiment import Command, Experiment, experiment_warnings
 from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
 from comlad.experiment._prepare import Prepared, prepare, uncompressed
+from comlad.experiment._privacy_table import (
+    NO_REPORTS,
+    SIMULATED,
+    Privacy,
+    check_delta,
+    check_guarantee,
+)
 from comlad.experiment._run_warnings import run_warnings
 from comlad.experiment._start import model_file, read_start
 from comlad.experiment._toml_tables import (
@@ -29,6 +36,8 @@ from comlad.experiment._toml_tables import (
 __all__ = [
     "COMMITMENT_BYTES",
     "MAX_TOLERANCE",
+    "NO_REPORTS",
+    "SIMULATED",
     "Audit",
     "Command",
     "Devices",
@@ -37,9 +46,12 @@ __all__ = [
     "Experiment",
     "Local",
     "Prepared",
+    "Privacy",
     "Sampling",
     "byzantine_devices",
     "changed_tables",
+    "check_delta",
+    "check_guarantee",
     "describe_participants",
     "draw_participants",
     "experiment_warnings",

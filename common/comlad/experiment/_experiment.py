@@ -13,6 +13,7 @@ from comlad.estimators import ESTIMATORS, Estimator, is_stateful, keeps_device_s
 from comlad.experiment._audit_table import Audit
 from comlad.experiment._devices import Devices, Downlink, Local, Sampling, byzantine_devices
 from comlad.experiment._evaluation import Evaluation
+from comlad.experiment._privacy_table import Privacy
 from comlad.experiment._start import start_warnings
 from comlad.problems import Problem
 from comlad.rng import Stream, run_generator
@@ -63,6 +64,7 @@ class Experiment:
     local: Local = field(default_factory=Local)
     start_from: str | None = None
     audit: Audit | None = None
+    privacy: Privacy | None = None
 
     def __post_init__(self) -> None:
         require(self.name.strip() != "", "name", self.name, "must not be empty")
@@ -76,6 +78,8 @@ class Experiment:
             require(not self.devices.redraw, "[devices] redraw", self.devices.redraw, requirement)
         with error_context("[coding]"):
             self.coding.check(self.devices.count)
+        if self.privacy is not None:
+            self._check_privacy(self.privacy)
         if self.audit is not None:
             self.audit.check(self.problem, self.devices.participants)
         if is_on_devices(self.problem):
@@ -124,6 +128,14 @@ class Experiment:
         data = problem.load(devices.count - len(byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
         return with_copies(data, byzantine, run_generator(seed, Stream.COPIES))
+
+    def _check_privacy(self, privacy: Privacy) -> None:
+        batch, audited = self.sampling.batch, self.audit is not None
+        privacy.check_parts(self.coding, self.estimator, batch, self.local, audited)
+        privacy.check_kind(self.problem)
+        privacy.check_attack(self.attack)
+        right = "must be false in a protected run: comlad-byzantine protects no records"
+        require(not (privacy.is_protected and self.devices.redraw), "[devices] redraw", True, right)
 
     def _check_weights(self) -> None:
         """Some keys need weights by samples, and some rules have none."""
@@ -210,6 +222,7 @@ def experiment_warnings(experiment: Experiment) -> list[str]:
         *_split_warnings(experiment.problem),
         *_rule_warnings(experiment),
         *_attack_warnings(experiment),
+        *(experiment.privacy.warnings() if experiment.privacy else ()),
         *start_warnings(experiment.start_from, experiment.problem, experiment.seed),
     ]
 

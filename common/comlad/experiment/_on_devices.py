@@ -81,13 +81,15 @@ def with_device_data(
     objective = cast("Problem", problem).objective(replace(prepared.data, train=arrays))
     if len(samples) == count:
         objective.check_batches(prepared.batch)
-    return replace(
+    prepared = replace(
         prepared,
         objective=objective,
         device_data=arrays,
         device_source=source,
         reporting=frozenset(reporting),
     )
+    prepared.check_privacy()
+    return prepared
 
 
 def _without_empty_subsets(arrays: Arrays) -> Arrays:

@@ -51,6 +51,7 @@ from comlad.experiment._devices import Local
 from comlad.experiment._exchange import check_exchange, with_default_batch
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._own_parts import check_own_parts
+from comlad.experiment._privacy_table import NO_REPORTS, check_delta
 from comlad.experiment._start import read_start, start_tables, with_scales_of
 from comlad.problems import (
     Arrays,
@@ -134,8 +135,34 @@ class Prepared:
         weighting.check(rule, "[devices] tolerate")
         return weighting.warnings(rule)
 
+    def check_privacy(self) -> None:
+        """Raise ConfigError if [privacy] does not fit the problem, or the records that are here."""
+        if (privacy := self.experiment.privacy) is None:
+            return
+        privacy.check_problem(self.experiment.problem)
+        privacy.check_objective(self.experiment.problem, self.objective)
+        check_delta(privacy.delta, self._records)
+        if self.reporting:
+            raise ConfigError(NO_REPORTS)
+
+    def describe_privacy(self) -> list[str]:
+        """The promise of [privacy] and its cost, in a few lines; none without that table."""
+        experiment = self.experiment
+        if experiment.privacy is None:
+            return []
+        dimension, devices = self.objective.dimension, experiment.devices.participants
+        return experiment.privacy.describe(experiment.rounds, dimension, devices, self._records)
+
+    @property
+    def _records(self) -> list[int]:
+        """The number of samples of each device; empty if they are not on this machine."""
+        sizes = cast("FiniteSumObjective", self.objective).sizes
+        return sizes.tolist() if self.all_data.train else []
+
     def check_device_data(self) -> None:
-        """Raise ConfigError if the devices are to run here, but their own data is missing."""
+        """Raise ConfigError if the devices are to run here, but lack their data or ledgers."""
+        if self.experiment.privacy is not None:
+            self.experiment.privacy.check_simulated()
         if is_on_devices(self.experiment.problem) and not self.device_data:
             raise ConfigError(
                 "--data is missing: must name the data of the devices, for instance "
@@ -328,11 +355,14 @@ def prepare(experiment: Experiment) -> Prepared:
         local=_with_learning_rate(experiment.local, step),
         evaluation=evaluation,
         audit=audit,
+        privacy=experiment.privacy and experiment.privacy.resolved("simulated"),
     )
     check_own_parts(experiment, objective)
     if experiment.start_from is not None:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
-    return Prepared(experiment, data, objective, evaluated)
+    prepared = Prepared(experiment, data, objective, evaluated)
+    prepared.check_privacy()
+    return prepared
 
 
 def _load(experiment: Experiment) -> tuple[Problem, Data, Data]:

@@ -32,6 +32,7 @@ from comlad.experiment._devices import Devices, Downlink, Local, Sampling
 from comlad.experiment._evaluation import Evaluation
 from comlad.experiment._exchange import Exchange, with_exchange
 from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._privacy_table import Privacy
 from comlad.problems import PROBLEMS
 from comlad.registry import Registry
 from comlad.steps import STEPS
@@ -48,7 +49,10 @@ _PARTS: dict[str, tuple[Registry[Any], str | None]] = {
     "attack": (ATTACKS, None),
     "step": (STEPS, "sgd"),
 }
-_TABLES = ("devices", "sampling", "local", "exchange", "downlink", "evaluation", "audit", *_PARTS)
+_TABLES = (
+    *("devices", "sampling", "local", "exchange", "downlink", "evaluation", "audit", "privacy"),
+    *_PARTS,
+)
 
 
 @dataclass(frozen=True)
@@ -147,6 +151,7 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         evaluation=evaluation,
         local=local,
         audit=audit,
+        privacy=_read_table(Privacy, tables, "privacy") if "privacy" in tables else None,
         start_from=start_from and str(Path(directory or "", start_from).absolute()),
     )
 
@@ -174,6 +179,8 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         tables["start_from"] = experiment.start_from
     if experiment.audit is not None:
         tables["audit"] = write_fields(experiment.audit)
+    if experiment.privacy is not None:
+        tables["privacy"] = write_fields(experiment.privacy)
     if isinstance(experiment.attack, Command):
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:

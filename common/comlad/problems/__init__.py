@@ -5,6 +5,7 @@ from comlad.problems._least_squares import LeastSquares
 from comlad.problems._linear_regression import LinearRegression
 from comlad.problems._logistic_regression import LogisticRegression
 from comlad.problems._protocol import (
+    ClippingObjective,
     FiniteSumObjective,
     LabelledObjective,
     LinearProblem,
@@ -17,6 +18,7 @@ from comlad.problems._protocol import (
 from comlad.problems._quadratic import Quadratic
 from comlad.problems._ridge_regression import RidgeRegression
 from comlad.problems._rounding import rounding_bound
+from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
 from comlad.problems._torch import Torch
@@ -25,6 +27,7 @@ from comlad.registry import Registry
 __all__ = [
     "PROBLEMS",
     "Arrays",
+    "ClippingObjective",
     "Data",
     "FiniteSumObjective",
     "LabelledObjective",
@@ -41,6 +44,7 @@ __all__ = [
     "ScaledObjective",
     "SoftmaxRegression",
     "Torch",
+    "clipped_sum",
     "recalls",
     "rounding_bound",
     "scores",

@@ -12,6 +12,7 @@ from comlad.datasets import Arrays
 from comlad.errors import ConfigError
 from comlad.problems._features import float_features
 from comlad.problems._protocol import Objective
+from comlad.problems._sample_clipping import clipped_sum
 
 # Number of columns multiplied at a time.
 _BLOCK = 8192
@@ -84,6 +85,17 @@ class LinearModelObjective(Objective):
         weights *= np.repeat(scales, counts)
         rows *= weights[:, None]
         return _group_sums(rows, counts)
+
+    def clipped_gradients(
+        self, model: NDArray[np.float64], subsets: NDArray[np.intp], clips: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        result = np.empty((len(subsets), len(model)))
+        for row, subset in zip(result, subsets.tolist(), strict=True):
+            members = slice(self._starts[subset], self._starts[subset + 1])
+            features = self.features[members]
+            derivatives = self.derivatives(features @ model, members)
+            row[:] = clipped_sum(features, derivatives[:, None], clips[members])
+        return result
 
     def with_flipped_labels(self) -> Self:
         flipped = copy(self)

@@ -13,6 +13,7 @@ from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import row_products
 from comlad.problems._protocol import Objective
+from comlad.problems._sample_clipping import clipped_sum
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,14 @@ class LinearRegressionObjective(Objective):
         samples: Sequence[NDArray[np.intp]],
     ) -> NDArray[np.float64]:
         return self.gradients(model, subsets)  # a subset has only one sample
+
+    def clipped_gradients(
+        self, model: NDArray[np.float64], subsets: NDArray[np.intp], clips: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        rows, own = self.gradients(model, subsets), clips[np.cumsum(self.sizes)[subsets] - 1]
+        for row, clip in zip(rows, own[:, None], strict=True):
+            row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
+        return rows
 
     def with_flipped_labels(self) -> "LinearRegressionObjective":
         return LinearRegressionObjective(self.features, -self.targets, self.sizes)

@@ -150,7 +150,7 @@ class LogisticObjective(LinearModelObjective):
         self, model: NDArray[np.float64], subsets: NDArray[np.intp]
     ) -> NDArray[np.float64]:
         result = super().gradients(model, subsets)
-        result += self.weight * self._regularizer_gradient(model)
+        result += self.regularizer_gradient(model)
         return result
 
     def sampled_gradients(
@@ -160,7 +160,7 @@ class LogisticObjective(LinearModelObjective):
         samples: Sequence[NDArray[np.intp]],
     ) -> NDArray[np.float64]:
         result = super().sampled_gradients(model, subsets, samples)
-        result += self.weight * self._regularizer_gradient(model)
+        result += self.regularizer_gradient(model)
         return result
 
     def loss(self, model: NDArray[np.float64]) -> float:
@@ -192,9 +192,9 @@ class LogisticObjective(LinearModelObjective):
         weights = self._class_weights
         return values if weights is None else values * np.where(labels > 0, weights[1], weights[0])
 
-    def _regularizer_gradient(self, model: NDArray[np.float64]) -> NDArray[np.float64]:
-        """x, or 2x/(1 + x²)² without overflow."""
+    def regularizer_gradient(self, model: NDArray[np.float64]) -> NDArray[np.float64]:
+        """λx, or 2λx/(1 + x²)² without overflow."""
         if self.is_convex:
-            return model
+            return self.weight * model
         factors = 1 / np.hypot(1, model)
-        return 2 * (model * factors) * (factors * factors * factors)
+        return self.weight * (2 * (model * factors) * (factors * factors * factors))

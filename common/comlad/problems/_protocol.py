@@ -136,6 +136,31 @@ class ScaledObjective(Protocol):
 
 
 @runtime_checkable
+class ClippingObjective(ScaledObjective, Protocol):
+    """An objective that bounds the influence of each sample, as [privacy] needs.
+
+    If f_k has a term without samples, a method `regularizer_gradient(model)` returns its gradient.
+    """
+
+    @property
+    def sizes(self) -> NDArray[np.intp]:
+        """Number of samples of each subset, shape (N,)."""
+
+    def clipped_gradients(
+        self, model: Vector, subsets: NDArray[np.intp], clips: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        """For each subset the sum of its samples' clipped gradients, unscaled, shape (M, Q).
+
+        A sample's gradient must not depend on the values of others, and counts as 0 if it is not
+        finite. No value of a sample may raise an error, here or in making the objective. A call
+        without subsets comes before the run, and may refuse it with a ConfigError.
+
+        Args:
+            clips: The largest length of each sample's gradient, of all subsets, shape (m,).
+        """
+
+
+@runtime_checkable
 class LabelledObjective(Protocol):
     """An objective with labels that an attack can flip."""
 

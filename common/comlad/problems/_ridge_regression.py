@@ -67,7 +67,7 @@ class RidgeObjective(LeastSquaresObjective):
     def gradients(
         self, model: NDArray[np.float64], subsets: NDArray[np.intp]
     ) -> NDArray[np.float64]:
-        return super().gradients(model, subsets) + self._weight * model
+        return super().gradients(model, subsets) + self.regularizer_gradient(model)
 
     def sampled_gradients(
         self,
@@ -75,7 +75,10 @@ class RidgeObjective(LeastSquaresObjective):
         subsets: NDArray[np.intp],
         samples: Sequence[NDArray[np.intp]],
     ) -> NDArray[np.float64]:
-        return super().sampled_gradients(model, subsets, samples) + self._weight * model
+        return super().sampled_gradients(model, subsets, samples) + self.regularizer_gradient(model)
+
+    def regularizer_gradient(self, model: NDArray[np.float64]) -> NDArray[np.float64]:
+        return self._weight * model
 
     def loss(self, model: NDArray[np.float64]) -> float:
         return super().loss(model) + self._weight * float(model @ model) / 2

@@ -20,6 +20,7 @@ from comlad.problems._linear_models import (
     subset_scales,
 )
 from comlad.problems._protocol import Objective
+from comlad.problems._sample_clipping import clipped_sum, squared_lengths
 from comlad.problems._scores import scores
 
 
@@ -67,6 +68,7 @@ class SoftmaxObjective(Objective):
         self._class_weights = class_weights(train, self.classes)
         self.held_out = held_out
         self._test = float_features(held_out["features"], bias=True) if held_out else None
+        self._squares: dict[int, NDArray[np.float64]] = {}  # of the features, by subset
 
     @property
     def dimension(self) -> int:
@@ -95,6 +97,19 @@ class SoftmaxObjective(Objective):
             np.multiply(total, scale, out=row)
         return result
 
+    def clipped_gradients(
+        self, model: NDArray[np.float64], subsets: NDArray[np.intp], clips: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        result = np.empty((len(subsets), len(model)))
+        for row, subset in zip(result, subsets.tolist(), strict=True):
+            members = slice(self.starts[subset], self.starts[subset + 1])
+            features = self.features[members]
+            if subset not in self._squares:
+                self._squares[subset] = squared_lengths(features)
+            errors = self._errors(model, features, self.labels[members])
+            row[:] = clipped_sum(features, errors, clips[members], self._squares[subset])
+        return result
+
     def with_flipped_labels(self) -> "SoftmaxObjective":
         flipped = copy(self)
         flipped.labels = self.classes - 1 - self.labels
@@ -120,12 +135,20 @@ class SoftmaxObjective(Objective):
         self, model: NDArray[np.float64], members: "slice | NDArray[np.intp]"
     ) -> NDArray[np.float64]:
         """Sum of the gradients of the samples' cross-entropies."""
-        features, labels = self.features[members], self.labels[members]
-        errors = np.exp(_log_softmax(features @ model.reshape(-1, self.classes)))
+        features = self.features[members]
+        return (features.T @ self._errors(model, features, self.labels[members])).ravel()
+
+    def _errors(
+        self, model: NDArray[np.float64], features: NDArray[np.float64], labels: NDArray[np.intp]
+    ) -> NDArray[np.float64]:
+        """The derivatives of the samples' cross-entropies by their logits, shape (m, K)."""
+        errors: NDArray[np.float64] = np.exp(
+            _log_softmax(features @ model.reshape(-1, self.classes))
+        )
         errors[np.arange(len(labels)), labels] -= 1
         if self._class_weights is not None:
             errors *= self._class_weights[labels, None]
-        return (features.T @ errors).ravel()
+        return errors
 
 
 def _log_softmax(logits: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.coding import DecodableCoding
 from comlad.errors import RoundError
 from comlad.estimators import can_recover_fully, is_stateful
-from comlad.experiment import Prepared, byzantine_devices, write_experiment
+from comlad.experiment import Prepared, Privacy, byzantine_devices, write_experiment
 from comlad.rounds import ServerState
 from comlad.runs._bytes import overhead
 from comlad.runs._metrics import Metrics, metrics_to_json
@@ -55,6 +55,8 @@ def summarise(
         result["configured_byzantine"] = byzantine
     if state.samples:
         result["weights"] = _weights(prepared, state)
+    if experiment.privacy is not None:
+        result["privacy"] = _promise(experiment.privacy, experiment.rounds)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
     result |= _about_devices(prepared, totals)
@@ -114,6 +116,31 @@ def _weights(prepared: Prepared, state: ServerState) -> dict[str, Any]:
         "unprotected": weighting.unprotected(experiment.aggregator),
         "overstated": sorted(weighting.overstated),
         "warnings": weighting.warnings(experiment.aggregator),
+    }
+
+
+def _promise(privacy: Privacy, rounds: int) -> dict[str, Any]:
+    """The promise of [privacy] for a run of so many rounds, and its limits."""
+    everybody = "the server, other devices, readers of the model"
+    return {
+        "mode": privacy.mode,
+        "epsilon": privacy.epsilon,
+        "delta": privacy.delta,
+        "unit": "record",
+        "neighbours": "one record replaced by an empty one",
+        "against": everybody if privacy.is_protected else "nobody",
+        "clip": privacy.clip,
+        "noise": privacy.sigma(rounds),
+        "rounds": rounds,
+        "sampling": "all records",
+        "not_covered": [
+            "choices made by looking at the data",
+            "time that a device takes",
+            "earlier runs without a ledger",
+            "other runs and rounds repeated after a restart (the ledgers add them)",
+            "the number of records and the columns",
+            "the server's own samples",
+        ],
     }
 
 

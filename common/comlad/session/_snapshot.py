@@ -137,10 +137,10 @@ def fixed_settings(experiment: Experiment) -> dict[str, Any]:
     """The tables of everything that a resumed run must have in common with the earlier one.
 
     That is all but the name, the number of rounds, the evaluation, settings for when a round
-    closes, and the bounds of weights.
+    closes, and the bounds of weights. With [privacy] the number of rounds determines the noise.
     """
     tables = write_experiment(experiment)
-    for key in ("name", "rounds", "evaluation"):
+    for key in ("name", "evaluation", *(() if experiment.privacy else ("rounds",))):
         del tables[key]
     skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
     for key in _MAY_CHANGE:

@@ -32,6 +32,7 @@ class ReadyClaims(NamedTuple):
         arithmetic: That of their process.
         audited: Whether they compute their replies so that audits can repeat them.
         model_id: That of their copy of the model, or 0; None if they take no updates of it.
+        adds_noise: Whether they clip and add noise, as [privacy] asks.
     """
 
     samples: tuple[int, ...] = ()
@@ -40,6 +41,7 @@ class ReadyClaims(NamedTuple):
     arithmetic: Arithmetic = Arithmetic()
     audited: bool = False
     model_id: int | None = None
+    adds_noise: bool = False
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
@@ -133,6 +135,7 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
         raise MessageError(f"{size} bytes as Ready.arithmetic_sha256: must be 32, or none")
     arithmetic = Arithmetic(ready.arithmetic_sha256, ready.build)
     counts = ReadyClaims(tuple(ready.samples), tuple(ready.held_out), (), arithmetic, ready.audited)
+    counts = counts._replace(adds_noise=ready.adds_noise)
     if ready.HasField("model_id"):
         counts = counts._replace(model_id=ready.model_id)
     needs_samples = needs_samples or bool(counts.held_out)
@@ -173,8 +176,10 @@ def encode_ready(  # noqa: PLR0917  # the fields of `ReadyClaims`
     arithmetic: Arithmetic | None = None,
     audited: bool = False,
     model_id: int | None = None,
+    adds_noise: bool = False,
 ) -> bytes:
     ready = pb.Ready(samples=samples, held_out=held_out, model_id=model_id, audited=audited)
+    ready.adds_noise = adds_noise
     if arithmetic is not None:
         ready.arithmetic_sha256, ready.build = arithmetic.fingerprint, arithmetic.build
     ready.scales.extend(np.array(each or (), "<f8").tobytes() for each in scales)

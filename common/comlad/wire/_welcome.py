@@ -23,7 +23,7 @@ from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
 from comlad.devices import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Downlink, Local, Prepared
+from comlad.experiment import Downlink, Local, Prepared, Privacy
 from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Objective, Problem
 from comlad.registry import Registry
 from comlad.rng import Stream, device_key, run_key
@@ -56,6 +56,7 @@ class Welcome:
         audited: Whether the server computes replies again.
         downlink_bits: [downlink] bits; None: the server sends no updates of the model.
         initial_key: The random key from which the problem computes x_0; empty if there is none.
+        privacy: The [privacy] table with its mode, if there is one.
         token: Names the stream in other calls; is no part of the experiment, and not compared.
     """
 
@@ -76,6 +77,7 @@ class Welcome:
     audited: bool = False
     downlink_bits: int | None = None
     initial_key: bytes = b""
+    privacy: Privacy | None = None
     token: bytes = field(default=b"", compare=False, repr=False)
 
     def group(
@@ -103,7 +105,10 @@ class Welcome:
             secrets.check(self.device_count, dict(zip(self.devices, self.keys, strict=True)))
         try:
             objective = self.problem.objective(Data(arrays))
-            objective.check_batches(self.batch)
+            if self.privacy is None:  # the server would see an error that depends on the samples
+                objective.check_batches(self.batch)
+            else:
+                self.privacy.check_objective(self.problem, objective)
         except ConfigError as error:
             if is_on_devices(self.problem):
                 raise
@@ -126,6 +131,7 @@ class Welcome:
             batch=self.batch,
             local=self.local,
             secrets=secrets,
+            mechanism=self.privacy.simulated(self.rounds) if self.privacy else None,
         )
         uses_others = isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors
         # Before the first round, which would wait for it.
@@ -178,6 +184,7 @@ def encode_welcome(
         protocol=PROTOCOL,
         token=token,
         audited=experiment.audit is not None,
+        privacy=_encode_privacy(experiment.privacy) if experiment.privacy else None,
     )
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
@@ -227,6 +234,7 @@ def decode_welcome(
         initial_key=message.initial_key,
         token=message.token,
         audited=message.audited,
+        privacy=_privacy(message) if message.HasField("privacy") else None,
     )
 
 
@@ -293,6 +301,23 @@ def _downlink_bits(message: pb.Welcome) -> int | None:
         return Downlink(bits=message.downlink_bits or None).bits
     except ConfigError as error:
         raise MessageError(f"the server's downlink: {error}") from error
+
+
+def _encode_privacy(table: Privacy) -> pb.Privacy:
+    return pb.Privacy(
+        epsilon=table.epsilon, delta=table.delta, clip=table.clip, simulated=not table.is_protected
+    )
+
+
+def _privacy(message: pb.Welcome) -> Privacy:
+    if not message.rounds:  # σ would be 0
+        raise MessageError("a Welcome with privacy and 0 rounds: must have at least 1")
+    sent = message.privacy
+    try:
+        table = Privacy(sent.epsilon, sent.delta, sent.clip)
+    except ConfigError as error:
+        raise MessageError(f"the server's [privacy] {error}") from error
+    return table.resolved("simulated" if sent.simulated else "protected")
 
 
 def _compressor(message: pb.Welcome, code: Sequence[Path]) -> Compressor:

@@ -52,6 +52,11 @@ class Deployment:
         if not is_on_devices(self.experiment.problem):
             requirement = 'must be left out unless [problem] data = "devices"'
             require(self.data is None, "--data", self.data, requirement)
+        elif (privacy := self.experiment.privacy) is not None and privacy.mode != "simulated":
+            raise ConfigError(
+                '[privacy] must have mode = "simulated" here: these pods keep no ledger, and one '
+                "volume has the data of all; to protect it, each owner runs comlad-device --ledger"
+            )
         elif "{device}" not in self.own_entry:
             raise ConfigError(
                 f"--data {self.data or 'is missing'}: must begin with a file or directory of each "
@@ -113,6 +118,8 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
     if deployment.data is not None:
         own = {"name": "own", "mountPath": "/own"}
         options.append(f"--data=/own/{deployment.data}")
+        if deployment.experiment.privacy is not None and not attacks:
+            options.append("--simulate-privacy")
         mounts.append({**own, "readOnly": True})
         volumes.append({"name": "own", "emptyDir": {}})
         init_mounts = [own, {"name": "data", "mountPath": VOLUME, "readOnly": True}]

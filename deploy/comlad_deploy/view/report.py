@@ -25,6 +25,7 @@ __all__ = ["report"]
 
 _POLL_S = 0.2
 _MAX_DEVICES = 100
+_SECRET = "cannot be repeated: its noise is secret"
 # In report.json and in report.txt: a Byzantine device can cause any number of different reasons.
 _MAX_REASONS, _PRINTED_REASONS = 50, 12
 
@@ -75,9 +76,11 @@ def report(
     run, out = RunReader(directory), out or directory
     reasons = _count_reasons(run.read())
     summary, status = run.ended(), run.status()
-    repeated = replay_run(run, data) if replay else None
+    is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
+    repeated = replay_run(run, data) if replay and not is_secret else None
+    outcome = _SECRET if repeated is None else _describe_replay(repeated)
     with reading(directory / "summary.json"):
-        text = _text(summary, status, reasons, repeated)
+        text = _text(summary, status, reasons, outcome if replay else None)
     write_text(out / "report.txt", text)
     page = write_page(directory, out=out)
     contents = {
@@ -87,6 +90,7 @@ def report(
         "by_device": status.to_json()["devices"],
         "reasons": [reason._asdict() for reason in reasons],
         **({} if repeated is None else {"replay": asdict(repeated)}),
+        **({"replay": {"equal": None, "reason": _SECRET}} if replay and is_secret else {}),
         "page": str(page),
     }
     encoded = json.dumps(contents, indent=2)
@@ -109,14 +113,14 @@ def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
 
 
 def _text(
-    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[_Reason], replay: Replay | None
+    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[_Reason], replay: str | None
 ) -> str:
     """The contents of report.txt."""
     stream = StringIO()
     console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
     show = partial(print, sep="\n", file=stream)
     show(describe_outcome(summary), f"  model     sha256 {summary['model_sha256']}")
-    show("" if replay is None else f"  replay    {_describe_replay(replay)}\n")
+    show("" if replay is None else f"  replay    {replay}\n")
     _bytes_table(summary).print(console)
     byzantine = summary.get("configured_byzantine", ())
     table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)

@@ -51,6 +51,8 @@ function renderRun({ experiment, status }) {
   find('unlike').hidden = !unlike;
   write(find('audits'), describeAudits(status));
   find('audits').hidden = !experiment.audit;
+  write(find('privacy'), experiment.privacy ? describePrivacy(experiment) : '');
+  find('privacy').hidden = !experiment.privacy;
 
   renderTotals(status);
   const tables = Object.entries(experiment).map(([name, table]) => toml(name, table));
@@ -75,6 +77,14 @@ function describeAudits({ audited, devices }) {
   const out = devices.filter(({ caught }) => caught);
   const sentences = out.slice(0, 5).map(({ device, caught }) => `Device ${device} was ${caught}.`);
   return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} out.`, ...sentences].join(' ');
+}
+
+/** The promise of a run with noise. */
+function describePrivacy({ privacy: { epsilon, delta, mode }, rounds }) {
+  const promise = `ε = ${epsilon}, δ = ${delta} for each record in ${plural(rounds, 'round')}`;
+  return mode === 'protected'
+    ? `Privacy: ${promise}. The devices' ledgers add other runs and repeated rounds.`
+    : `Privacy SIMULATED (${promise}): the noise follows from the seed and protects nobody.`;
 }
 
 function renderTotals(status) {

@@ -1,0 +1,124 @@
+import errno
+import json
+import os
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from comlad.errors import ConfigError
+from comlad.experiment import Privacy
+from comlad_device._ledger import Entry, Ledger
+from comlad_device.cli import main
+
+RUN = Entry("a" * 16, "2030-01-01T00:00:00Z", Privacy(8).sigma(3), 1.0, 91)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "privacy.jsonl"
+
+
+def spend(
+    file: Path, rounds: int, run: Entry = RUN, *, budget: float = 8, ends: bool = False
+) -> float:
+    with closing(Ledger(file, budget, 1e-5)) as ledger:
+        ledger.join(run, 3)
+        for _ in range(rounds):
+            ledger.spend()
+        if ends:
+            ledger.finish()
+        return ledger.epsilon
+
+
+def test_a_restarted_device_spends_exactly_the_rest(file: Path) -> None:
+    spend(file, 1)
+
+    with pytest.raises(ConfigError, match="8 is spent after 3 rounds"):
+        spend(file, 3)
+
+    assert json.loads(file.read_text())["mu_squared"] == pytest.approx(1.66603**2, rel=1e-5)
+
+
+def test_the_same_experiment_is_a_new_run_after_its_end(file: Path) -> None:
+    spend(file, 3, ends=True)
+
+    with pytest.raises(
+        ConfigError, match=r"10: the run needs epsilon = 8 and 8 is spent, .* 12\.2"
+    ):
+        spend(file, 0, budget=10)
+    assert spend(file, 3, budget=13) == pytest.approx(12.25, abs=0.05)
+    assert len(file.read_text().splitlines()) == 2
+
+
+def test_runs_without_rounds_share_a_line(file: Path) -> None:
+    for name in "abc":
+        spend(file, 0, replace(RUN, run=name))
+
+    assert json.loads(file.read_text())["run"] == "c"
+
+
+def test_is_locked_under_any_name(file: Path) -> None:
+    (link := file.with_name("link")).symlink_to(file)
+
+    with closing(Ledger(file, 8, 1e-5)), pytest.raises(ConfigError, match="is in use"):
+        spend(link, 1)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(b'"rounds": 2', b'"rounds": 1'), (b" \n", b""), (b"{", b"\xff"), (b"{", b"[]\n{")],
+)
+def test_refuses_a_damaged_file(file: Path, old: bytes, new: bytes) -> None:
+    spend(file, 2)
+    file.write_bytes(file.read_bytes().replace(old, new))
+
+    with pytest.raises(ConfigError, match="line 1 is damaged"):
+        spend(file, 1)
+
+
+@pytest.mark.parametrize("name", ["/dev/null", "/dev/full", "missing/file", "."])
+def test_refuses_what_keeps_nothing(tmp_path: Path, name: str) -> None:
+    with pytest.raises(ConfigError, match="nothing is sent"):
+        spend(tmp_path / name, 1)
+
+
+def test_refuses_a_round_after_the_file_was_deleted(file: Path) -> None:
+    with closing(Ledger(file, 8, 1e-5)) as ledger:
+        ledger.join(RUN, 3)
+        file.unlink()
+
+        with pytest.raises(ConfigError, match=os.strerror(errno.ENOENT)):
+            ledger.spend()
+
+
+def test_survives_half_a_line(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    spend(file, 1, ends=True)
+    before, write = file.read_bytes(), os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda handle, data, at: write(handle, data[:100], at))
+
+    with pytest.raises(ConfigError, match="no room"):
+        spend(file, 1, budget=20)
+
+    assert file.read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("--max-epsilon 1", "must be given together"),
+        ("--ledger {}", "must be given together"),
+        ("--ledger {} --max-epsilon nan", "--max-epsilon = nan"),
+        ("--ledger {} --max-epsilon 1 --delta 1", "--delta = 1"),
+        ("--ledger {} --max-epsilon 1 --report", "loss and accuracy have no noise"),
+        ("--ledger {} --max-epsilon 1 --simulate-privacy", "must be without --ledger"),
+    ],
+)
+def test_refuses_options(
+    file: Path, options: str, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_device.cli.run_program", lambda _, parsed, make: make(parsed))
+
+    with pytest.raises(ConfigError, match=error):
+        main(f"--server 127.0.0.1:1 --device 0 --data x.csv {options.format(file)}".split())

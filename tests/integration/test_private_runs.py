@@ -1,0 +1,209 @@
+"""Runs with [privacy]: what is refused, printed and stored, and the ledger over restarts."""
+
+import json
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import (
+    PATIENCE_S,
+    devices,
+    run_comlad,
+    running,
+    serving,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
+from loopback import loopback_server
+from parity import compare_engines
+from privacy_trials import private_tables, write_records
+from samples import config_error
+
+from comlad.datasets import read_device_samples
+from comlad.errors import ConfigError
+from comlad.estimators import ESTIMATORS
+from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, with_device_data
+from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS
+from comlad.problems import SoftmaxRegression
+from comlad.session import Simulation
+from comlad.wire import encode_ready
+from comlad_deploy.kubernetes import Deployment, write_manifests
+from comlad_deploy.view.report import report
+from comlad_device.connection import ServerRefusedError
+
+# comlad-device, killed when its third round is in the ledger.
+_KILLED = """
+import os
+from comlad_device import _ledger, cli
+spend = _ledger.Ledger.spend
+_ledger.Ledger.spend = lambda self: spend(self) == 3 and os.kill(os.getpid(), 9)
+cli.main()
+"""
+_SIMULATED = "privacy.mode=simulated"
+
+
+def simulated(directory: Path, *assignments: str) -> Prepared:
+    experiment = read_experiment(private_tables(_SIMULATED, *assignments))
+    return with_device_data(prepare(experiment), write_records(directory, experiment.devices.count))
+
+
+@pytest.mark.parametrize(
+    ("changes", "error"),
+    [
+        ("coding.load=2", "several vectors"),
+        ("coding.tasks=redrawn", "several vectors"),
+        ("sampling.batch=2", "the server knows the minibatches"),
+        ("local.steps=2", "several gradients"),
+        *(
+            (f"estimator.kind={kind}", "with [privacy]")
+            for kind in sorted(ESTIMATORS.builtin.keys() - PRIVATE_ESTIMATORS)
+        ),
+        ("local.optimizer={kind='adamw',learning_rate=0.1}", "several gradients"),
+        ("audit={}", "secret noise"),
+        ("problem={kind='quadratic'}", "nothing bounds"),
+        ("problem={kind='least-squares'}", "the server has the data"),
+        ("problem.standardise=true", "have no noise"),
+        ("attack.kind=ipm", "cannot repeat"),
+        ("devices.redraw=true", "protects no records"),
+        *((f"privacy.{key}={x}", key) for key in ("epsilon", "delta", "clip") for x in (0, "inf")),
+        ("problem={kind='least-squares'} privacy={epsilon=1,delta=0.01}", "below 1/100"),
+    ],
+)
+def test_refuses_a_false_promise(changes: str, error: str) -> None:
+    assert error in config_error(private_tables(*changes.split()))
+
+
+def test_refuses_a_plugin_that_only_inherits_clipping(tmp_path: Path) -> None:
+    text = "from comlad.problems import SoftmaxRegression\nclass Own(SoftmaxRegression): ..."
+    (tmp_path / "inherits.py").write_text(text)
+
+    error = config_error(private_tables(f"problem.kind={tmp_path}/inherits.py:Own"))
+
+    assert "its own clipped_gradients" in error
+
+
+def test_refuses_what_it_learns_with_the_data(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="below 1/10"):
+        simulated(tmp_path, "privacy.delta=0.1")
+    with pytest.raises(ConfigError, match="loss and accuracy have no noise"):
+        with_device_data(simulated(tmp_path), write_records(tmp_path), reporting=[0])
+    with pytest.raises(ConfigError, match="secret noise cannot be repeated"):
+        Simulation(simulated(tmp_path, "privacy.mode=protected"))
+
+
+def test_refuses_a_file_whose_width_tells_of_one_record(tmp_path: Path) -> None:
+    (tmp_path / "sparse").write_text("0 1:1\n1 2:1\n")
+    problem = SoftmaxRegression(data="devices", shape=(2,), classes=2)
+
+    with pytest.raises(ConfigError, match="LIBSVM"):
+        read_device_samples(problem, f"{tmp_path}/sparse", [0], private=True)
+
+
+def test_says_what_to_expect(tmp_path: Path) -> None:
+    promise, cost, mode = simulated(tmp_path).describe_privacy()
+
+    assert promise.startswith("epsilon = 2, delta = 1e-05 for each of 20 records after 4 rounds")
+    assert f"{2 / 0.50155 * 6**0.5 / (10 * 2**0.5):.2f} times the clip" in cost
+    assert "protects nobody" in mode
+    assert "no useful model" in simulated(tmp_path, "rounds=400").describe_privacy()[1]
+    assert "weak" in run_warnings(simulated(tmp_path, "privacy.epsilon=11"))[0]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *(f"estimator.kind={kind}" for kind in PRIVATE_ESTIMATORS),
+        "downlink.bits=8",
+        "devices.count=3 devices.byzantine=1 attack.kind=ipm estimator.kind=momentum",
+        "devices.count=3 devices.byzantine=1 attack.kind=label-flip devices.per_round=2",
+    ],
+)
+def test_simulated_noise_has_the_same_bits_on_a_network(tmp_path: Path, changes: str) -> None:
+    summary = compare_engines(simulated(tmp_path, *changes.split()), tmp_path, 1)
+
+    assert (summary["privacy"]["mode"], summary["privacy"]["against"]) == ("simulated", "nobody")
+
+
+def test_the_server_refuses_a_device_without_noise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_device._client.encode_ready", lambda *_: encode_ready())
+
+    with loopback_server(simulated(tmp_path), tmp_path) as server:
+        with pytest.raises(ServerRefusedError, match="without adds_noise"):
+            server.connect([0]).result(PATIENCE_S)
+
+
+def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
+    with loopback_server(simulated(tmp_path), tmp_path) as server, server.devices([0, 1]):
+        server.finish()
+
+    with loopback_server(simulated(tmp_path, "rounds=5"), tmp_path, resume=True) as server:
+        with pytest.raises(ConfigError, match=r"rounds = 5: must be 4.*a new promise"):
+            server.finish()
+
+
+def test_kubernetes_only_simulates(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="keep no ledger"):
+        Deployment(read_experiment(private_tables("privacy={epsilon=1}")), data="{device}.csv")
+
+    write_manifests(
+        Deployment(read_experiment(private_tables(_SIMULATED)), data="{device}.csv"), tmp_path
+    )
+
+    assert "--simulate-privacy" in (tmp_path / "devices.yaml").read_text()
+
+
+@pytest.mark.long
+def test_both_engines_simulate(tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, private_tables("privacy={epsilon=2}"))
+    data, engines = write_records(tmp_path), ("processes", "inprocess")
+
+    for engine in engines:
+        done = run_comlad(
+            "run", file, "--data", data, "--engine", engine, "--out", tmp_path / engine
+        )
+        assert "privacy: SIMULATED" in done.stdout, done.stderr
+
+    assert len({summary_in(tmp_path / engine)["model_sha256"] for engine in engines}) == 1
+    report(tmp_path / "processes", replay=True, data=data)
+
+
+@pytest.mark.long
+def test_the_ledger_counts_over_restarts_of_device_and_server(tmp_path: Path) -> None:
+    tables = private_tables("privacy={epsilon=2}", "devices.count=1", "estimator.kind=momentum")
+    ledger = tmp_path / "privacy.jsonl"
+    options = ["--data", write_records(tmp_path), "--ledger", str(ledger), "--max-epsilon", "4"]
+
+    def entry() -> Any:
+        return json.loads(ledger.read_text())
+
+    with serving(tables, tmp_path, "--checkpoint-every", 1) as server:
+        command = [sys.executable, "-c", _KILLED, "--server", server.address, "--device", "0"]
+        with running([*command, *options], None) as killed:
+            assert killed.wait(PATIENCE_S) == -signal.SIGKILL
+        server.process.terminate()
+        server.end()
+    assert (server.rounds_closed(), entry()["rounds"]) == (2, 3)
+
+    first = min((server.out / "checkpoints").iterdir())  # after one round
+    with serving(tables, tmp_path, "--resume-from", first) as server:
+        server.process.send_signal(signal.SIGSTOP)
+        with devices(server.address, 0, 0, options=options) as both:
+            wait_until(lambda: any(each.poll() for each in both), "one to find the ledger in use")
+            server.process.send_signal(signal.SIGCONT)
+            summary = server.finish()
+            logs = {each.wait(PATIENCE_S): each.communicate()[1] for each in both}
+
+    assert "is in use" in logs[2]
+    assert "the run exceeds its epsilon" in logs[0]
+    assert (entry()["rounds"], entry()["finished"]) == (3 + 3, True)
+    assert (summary["privacy"]["mode"], summary["privacy"]["noise"]) == (
+        "protected",
+        entry()["noise"],
+    )
+    report(server.out, replay=True)
+    assert "cannot be repeated: its noise is secret" in (server.out / "report.txt").read_text()
