@@ -6,20 +6,22 @@ BIN := $(VENV)/bin
 OUT ?= out/demo
 ROUNDS ?= 300
 TORCH ?= 2.13.0
+TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
 FLWR ?= 1.42.0
 NVFLARE ?= 2.9.0
 SOURCES := pyproject.toml $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
-.PHONY: help demo cluster-demo test long-test torch-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
+.PHONY: help demo cluster-demo test long-test torch-test timm-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits bench docs hospitals reproduction robustness tables clean
 
 help:
 	@echo "make demo    compare four defences against three Byzantine devices"
 	@echo "make cluster-demo  the same in containers: a server, ten devices, a report; Docker"
 	@echo "make cluster-demo DATA=own  five hospitals whose data stays with them; Docker"
-	@echo "make test    all tests except the next five: under five minutes"
+	@echo "make test    all tests except the next six: under five minutes"
 	@echo "make long-test     tests with many processes, many rounds or npm: some minutes"
-	@echo "make torch-test    tests of neural networks: installs PyTorch"
+	@echo "make torch-test    tests of neural networks: installs PyTorch, transformers and peft"
+	@echo "make timm-test     tests of timm's models: installs some GB into $(VENV)-timm"
 	@echo "make flower-test   tests of the Flower strategy: installs Flower into $(VENV)-flower"
 	@echo "make nvflare-test  tests of the NVFlare aggregator: installs NVFlare there, too"
 	@echo "make cluster-test  tests of the containers and of Kubernetes: some minutes, Docker"
@@ -53,6 +55,10 @@ long-test: $(VENV)/.dev
 # PyTorch stays in .venv, so that make test runs these tests from then on.
 torch-test: $(VENV)/.torch
 	$(BIN)/pytest -m "torch and not docker" -n 2 --dist worksteal
+
+# timm needs torchvision, and that a build of PyTorch of its own.
+timm-test: $(VENV)-timm/.installed
+	$(VENV)-timm/bin/pytest -m timm tests/comlad/problems/test_vision.py
 
 # Flower needs other versions of packages that .venv has.
 flower-test: $(VENV)-flower/.installed
@@ -117,7 +123,7 @@ proto: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m hatchling build --target wheel --hooks-only
 
 clean:
-	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower out
+	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-timm out
 
 $(VENV)/.python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -136,7 +142,13 @@ $(VENV)/.dev: $(VENV)/.lab
 	@touch $@
 
 $(VENV)/.torch: $(VENV)/.dev
-	$(BIN)/python -m pip install --quiet --editable ".[torch]" torch==$(TORCH)
+	$(BIN)/python -m pip install --quiet --editable ".[models]" torch==$(TORCH)
+	@touch $@
+
+$(VENV)-timm/.installed: $(SOURCES)
+	$(PYTHON) -m venv $(VENV)-timm
+	$(VENV)-timm/bin/python -m pip install --quiet --no-compile --editable ".[models,timm]" \
+	  $(TIMM_TORCH) pytest pytest-timeout
 	@touch $@
 
 $(VENV)-flower/.installed: $(SOURCES)

@@ -35,8 +35,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests that need PyTorch where it is missing; the summary has one line for all."""
-    if item.get_closest_marker("torch") and find_spec("torch") is None:
-        pytest.skip("NOT TESTED: neural networks. PyTorch is missing; make torch-test installs it")
+    if item.get_closest_marker("torch") and not all(map(find_spec, ("torch", "peft"))):
+        pytest.skip("NOT TESTED: neural networks. make torch-test installs PyTorch and peft")
 
 
 @pytest.fixture(scope="session", autouse=True)

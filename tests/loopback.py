@@ -22,9 +22,9 @@ from comlad.errors import RoundError
 from comlad.experiment import (
     Command,
     Prepared,
+    code_directories,
     prepare,
     process_groups,
-    python_files,
     read_experiment,
 )
 from comlad.runs import RoundRecord
@@ -128,7 +128,7 @@ class LoopbackServer:
 
     def _client(self, group: tuple[int, ...], keys: Path | None) -> Client:
         experiment = self._prepared.experiment
-        code = tuple(path.parent for path in python_files(experiment))
+        code = tuple(code_directories(experiment))
         data = self._prepared.device_source or None
         client = Client(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True

@@ -102,9 +102,8 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             seconds = seconds_before + time.perf_counter() - started
             summary = session.summary("inprocess", seconds, versions())
-            arrays = prepared.objective.named_arrays(session.recorded_model)
             description = describe_model(prepared, session.recorded_model)
-            results.finish(summary, session.recorded_model, arrays, description)
+            results.finish(summary, session.recorded_model, prepared.objective, description)
     if session.failure is not None:
         raise RoundError(session.failure)
     return summary

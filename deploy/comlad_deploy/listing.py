@@ -120,7 +120,8 @@ def parameter_meanings(part: type[Any]) -> dict[str, str]:
     docs = [inspect.getdoc(base) or "" for base in reversed(part.__mro__)]
     arguments = "\n".join(doc.partition(_ARGUMENTS)[2] for doc in docs)
     entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
-    return {name: " ".join(text.split()) for name, text in entries}
+    texts = {name: " ".join(text.split()) for name, text in entries}
+    return {field.name: texts[field.name] for field in fields(part) if field.name in texts}
 
 
 def _describe(registry: Registry[Any], kind: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import Any
 
 from comlad.config import require, write_ids
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Command, Experiment, Prepared, process_groups, python_files
+from comlad.experiment import Command, Experiment, Prepared, code_directories, process_groups
 from comlad.runs import made_no_step
 from comlad_deploy.networks import Network
 from comlad_server.result_files import write_experiment_file
@@ -330,8 +330,8 @@ def _device_program(module: str, ids: tuple[int, ...], options: list[str]) -> li
 
 
 def _code_options(experiment: Experiment) -> list[str]:
-    """--code options for the directories of the experiment's Python files."""
-    directories = sorted({str(path.parent) for path in python_files(experiment)})
+    """--code options for the directories of the experiment's Python files and models."""
+    directories = map(str, code_directories(experiment))
     return [word for directory in directories for word in ("--code", directory)]
 
 

@@ -158,6 +158,9 @@ def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> 
         lines.append(f"  R²        {metrics['r2']:.4g}")
     if metrics.get("rmse") is not None:
         lines.append(f"  error     {metrics['rmse']:.6g}, root mean square in the labels' unit")
+    for name, value in metrics.items():  # the perplexity, and metrics of one's own
+        if name not in ("accuracy", "balanced_accuracy", "r2", "rmse") and value is not None:
+            lines.append(f"  {name:9} {value:.6g}")
     return lines
 
 

@@ -123,9 +123,8 @@ class TrainingRun:
             await self._checkpoints.write_last(session)
             summary = session.summary("processes", seconds, versions(), self._totals.strangers)
             summary |= {"transport": self._transport} | self._totals.summary()
-            arrays = self._objective.named_arrays(session.recorded_model)
             description = describe_model(self._prepared, session.recorded_model)
-            self._results.finish(summary, session.recorded_model, arrays, description)
+            self._results.finish(summary, session.recorded_model, self._objective, description)
         for warning in summary.get("warnings", ()):
             self._observe({"event": "warning", "reason": warning})
         if session.failure is None or not session.is_resumable:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from comlad.devices import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, model_file, write_experiment
-from comlad.problems import Arrays
+from comlad.problems import Arrays, Objective, Pretrained
 from comlad.runs import RoundRecord, read_summary
 from comlad_server._checkpoint_files import save_model
 from comlad_server.audit_files import AUDITS, chained, last_link, remove_audits
@@ -30,6 +30,9 @@ from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_
 __all__ = ["Results", "versions", "write_experiment_file"]
 
 logger = logging.getLogger(__name__)
+
+# The directory that `from_pretrained` loads.
+_EXPORTED = "fine-tuned"
 
 
 class Results:
@@ -60,6 +63,9 @@ class Results:
         start = experiment.start_from
         if start and model_file(start).resolve() == (directory / "model.npy").resolve():
             raise ConfigError(f"--out {directory}: has the model of start_from; must be another")
+        problem, exported = experiment.problem, directory / _EXPORTED
+        if isinstance(problem, Pretrained) and exported.resolve() in problem.directories:
+            raise ConfigError(f"--out {directory}: has the model of [problem]; must be another")
         self.directory = directory
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # closed after the checkpoint, to be run again
@@ -85,6 +91,7 @@ class Results:
                 "page.html",
             ):
                 (directory / stale).unlink(missing_ok=True)
+            shutil.rmtree(exported, ignore_errors=True)
         except OSError as error:
             raise _not_writable(directory, error) from error
         write_experiment_file(directory, experiment)
@@ -134,7 +141,7 @@ class Results:
         self,
         summary: Mapping[str, Any],
         model: NDArray[np.float64],
-        named_arrays: Arrays | None = None,
+        objective: Objective | None = None,
         description: Mapping[str, Any] | None = None,
     ) -> None:
         """Write the model, then summary.json: where the summary is, everything is.
@@ -142,7 +149,7 @@ class Results:
         Args:
             summary: The contents of summary.json.
             model: x_T.
-            named_arrays: The arrays of a neural network, for model.safetensors.
+            objective: That of a neural network gives fine-tuned/, or else model.safetensors.
             description: The contents of model.json, if the model predicts labels.
 
         Raises:
@@ -150,14 +157,24 @@ class Results:
         """
         with _name_in_error(path := self.directory / "model.npy"):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
-        if named_arrays:
-            with _name_in_error(path := self.directory / "model.safetensors"):
-                _write_safetensors(path, named_arrays)
+        if objective is not None:
+            self._write_network(objective, model)
         if description:
             with _name_in_error(path := self.directory / "model.json"):
                 _replace_file(path, json.dumps(description, indent=1) + "\n")
         with _name_in_error(path := self.directory / "summary.json"):
             _replace_file(path, json.dumps(summary, indent=2) + "\n")
+
+    def _write_network(self, objective: Objective, model: NDArray[np.float64]) -> None:
+        with _name_in_error(path := self.directory / _EXPORTED):
+            # A stop must not leave a part of the files, which might load with random weights.
+            shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
+            if objective.export(model, draft):
+                draft.rename(path)
+                return
+        if arrays := objective.named_arrays(model):
+            with _name_in_error(path := self.directory / "model.safetensors"):
+                _write_safetensors(path, arrays)
 
     def _lock(self) -> None:
         """Keep other runs out until the file is closed."""

@@ -52,7 +52,8 @@ def trained(problem: dict[str, Any], on_devices: bool = False) -> dict[str, Any]
 def test_covers_every_kind_with_samples() -> None:
     kinds = {kind for kind, part in PROBLEMS.builtin.items() if issubclass(part, SampleData)}
 
-    assert kinds == {problem["kind"] for problem in (*LINEAR, MLP)}
+    # test_vision.py predicts with its kind, and a language model has no labels to predict.
+    assert kinds - {"vision", "language-model"} == {problem["kind"] for problem in (*LINEAR, MLP)}
 
 
 @pytest.mark.parametrize("on_devices", [False, True])

@@ -2,6 +2,7 @@ import json
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -149,7 +150,8 @@ def test_a_run_ends_without_safetensors(
     monkeypatch.setitem(sys.modules, "safetensors", None)
 
     with Results(tmp_path, EXPERIMENT) as results:
-        results.finish({"rounds": 2}, np.zeros(6), {"weight": np.zeros((2, 3))})
+        network = Mock(export=lambda *_: False, named_arrays=lambda model: {"weight": model})
+        results.finish({"rounds": 2}, np.zeros(6), network)
 
     assert (tmp_path / "summary.json").exists()
     assert "model.safetensors is not written: pip install safetensors" in caplog.text

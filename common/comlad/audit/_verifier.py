@@ -258,6 +258,8 @@ def unlike_host_risk(prepared: Prepared) -> str | None:
         return "[local] optimizer amplifies rounding"
     if getattr(prepared.objective, "draws_randomly", False):
         return "the network draws random numbers, which may differ between builds"
+    if getattr(prepared.objective, "has_short_floats", False):
+        return "the network computes with fewer than 32 bits, and rounds too coarsely"
     if type(experiment.estimator) not in ESTIMATORS.builtin.values():
         return "the effect of rounding on a plug-in [estimator] is unknown"
     if not is_built_in(experiment.compressor):

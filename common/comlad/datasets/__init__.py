@@ -10,6 +10,7 @@ from comlad.datasets._data import (
     without_copies,
 )
 from comlad.datasets._device_data import (
+    DEVICE_ID,
     described_encoding,
     device_arrays,
     device_column_warnings,
@@ -36,9 +37,13 @@ from comlad.datasets._sample_data import (
 from comlad.datasets._samples import Samples, listed
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
 from comlad.datasets._splits import SplitKind
+from comlad.datasets._tokens import IGNORED, PADDING, read_text, read_tokens
 
 __all__ = [
     "ASKS_FOR_REGRESSION",
+    "DEVICE_ID",
+    "IGNORED",
+    "PADDING",
     "SCALE_KEYS",
     "Arrays",
     "Data",
@@ -63,6 +68,8 @@ __all__ = [
     "read_new_samples",
     "read_samples",
     "read_test_samples",
+    "read_text",
+    "read_tokens",
     "sample_data",
     "scale_warnings",
     "select_subsets",

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 from numpy.random import Generator
@@ -21,8 +21,9 @@ Arrays = Mapping[str, NDArray[np.generic]]
 class Data:
     """A problem's data.
 
-    Problems with samples have the arrays `features` (m, …) and `labels` (m,). Of the training
-    data, where the samples are in the order of their subsets, they also have
+    Problems with samples have the arrays `features` (m, …) and `labels` (m,), or (m, length) for
+    tokens. Of the training data, where the samples are in the order of their subsets, they also
+    have
 
     - `sizes` (N,), the number of samples of each subset; 0 for subsets that this process lacks;
     - `scales` (N,), optional: the factor of the sum over each subset in f_k, N/m by default;
@@ -87,7 +88,7 @@ def sample_data(data: Data, count: int, rng: Generator) -> Data:
     chosen = _draw(int(sizes.sum()), count, rng)
     labels = data.train.get("labels")
     # Problems derive the number of classes from the highest label.
-    if labels is not None and labels.dtype.kind in "iu" and labels[chosen].max() < labels.max():
+    if _are_classes(labels) and labels[chosen].max() < labels.max():
         chosen[-1] = labels.argmax()
         chosen.sort()
     subset_of = np.searchsorted(np.cumsum(sizes), chosen, "right")
@@ -95,6 +96,8 @@ def sample_data(data: Data, count: int, rng: Generator) -> Data:
     train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
     if not data.held_out:
         return replace(data, train=train)
+    if labels is not None and labels is data.held_out.get("labels"):  # of `evaluation_data`
+        return replace(data, train=train, held_out={name: train[name] for name in data.held_out})
     chosen = _draw(len(next(iter(data.held_out.values()))), count, rng)
     held_out = {name: array[chosen] for name, array in data.held_out.items()}
     return replace(data, train=train, held_out=held_out)
@@ -118,9 +121,13 @@ def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.
     selected = _samples_of(train, chosen)
     selected |= {"sizes": np.where(kept, sizes, 0), "scales": scales}
     labels = train.get("labels")
-    if labels is not None and labels.dtype.kind in "iu" and "classes" not in train:
+    if _are_classes(labels) and "classes" not in train:
         selected["classes"] = np.array([labels.max() + 1], np.int64)
     return selected
+
+
+def _are_classes(labels: NDArray[Any] | None) -> TypeGuard[NDArray[Any]]:
+    return labels is not None and labels.ndim == 1 and labels.dtype.kind in "iu"
 
 
 def _samples_of(train: Arrays, chosen: "NDArray[Any] | slice") -> dict[str, NDArray[np.generic]]:
@@ -154,12 +161,14 @@ def describe_data(data: Data, holders: str = "") -> str | None:
     train = without_copies(data).train
     labels, sizes = train["labels"], train["sizes"].astype(np.intp)
     text, each = _count(len(labels), "sample"), _range(sizes, "sample")
-    if labels.dtype.kind in "iu":
+    if _are_classes(labels):
         codes = np.unique(labels, return_inverse=True)[1]
         classes = int(codes.max()) + 1
         text += f" of {_count(classes, 'class')}"
         present = np.unique(np.repeat(np.arange(len(sizes)), sizes) * classes + codes)
         each += f", {_range(np.bincount(present // classes, minlength=len(sizes)), 'class')}"
+    elif labels.ndim == 2 and labels.dtype.kind == "i":
+        text += f" of up to {labels.shape[1]} tokens"
     if len(sizes) > 1:
         text += f" in {len(sizes)} subsets: {each} each"
         text += f"; {holders}" if holders else ""

@@ -19,7 +19,6 @@ from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import Encoding, Scales, balanced_weights
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Samples
-from comlad.datasets._sources import read_samples
 from comlad.errors import ConfigError
 from comlad.rng import Purpose, device_generator
 
@@ -33,7 +32,7 @@ DEVICES = "devices"
 KEYS = ("test", "columns", "shape", "means", "deviations", "label_scale")
 
 # In the name of a source, stands for the id of the device.
-_PLACE = "{device}"
+DEVICE_ID = "{device}"
 
 
 def read_device_samples(
@@ -50,14 +49,14 @@ def read_device_samples(
     Raises:
         ConfigError: The samples of a device cannot be read, or do not fit the problem.
     """
-    if len(devices) > 1 and _PLACE not in source:
-        requirement = f"must have {_PLACE} in place of the id, to name the data of each device"
+    if len(devices) > 1 and DEVICE_ID not in source:
+        requirement = f"must have {DEVICE_ID} in place of the id, to name the data of each device"
         raise invalid("--data", source, requirement)
     encoding, samples = described_encoding(problem), {}
     for device in sorted(devices):
         # Runs a Python file only if the option names it.
-        own = load_parts({"data": source.replace(_PLACE, str(device))})["data"]
-        found = replace(read_samples(own, problem.label), test=None)
+        own = load_parts({"data": source.replace(DEVICE_ID, str(device))})["data"]
+        found = replace(problem.read_source(own), test=None)
         arrange = encoding.arranged_privately if private else encoding.arranged
         samples[device] = arrange(own, found)
     return samples
@@ -143,10 +142,12 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
         return problem, None, ()
     warnings: tuple[str, ...] = ()
     with error_context("test:"):
-        samples = read_samples(source, problem.label).test_set()
+        samples = problem.read_source(source).test_set()
         if problem.columns is None and problem.shape is None:
-            shape = None if samples.columns else samples.features.shape[1:]
-            problem = replace(problem, columns=samples.columns, shape=shape)
+            if samples.columns:
+                problem = replace(problem, columns=samples.columns)
+            else:
+                problem = replace(problem, shape=samples.features.shape[1:])
         if problem.classes is None and (classes := problem.classes_of(source, samples.labels)):
             requirement = "has one class: the experiment must name all in classes = [...]"
             require(len(classes) > 1, "data", source, requirement)
@@ -178,10 +179,7 @@ def evaluation_data(problem: "SampleData", encoding: Encoding, test: Arrays, sub
 
     Without such samples there is one of zeros, for the dimension and the type of the model.
     """
-    train = test
-    if not test:
-        label = np.zeros(1, np.float64 if encoding.classes is None else np.int64)
-        train = problem.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
+    train = test or problem.blank_sample(encoding)
     sizes = np.zeros(subsets, np.int64)
     sizes[0] = len(train["labels"])
     train = {**train, "sizes": sizes, **problem.class_arrays(encoding)}

@@ -172,6 +172,8 @@ class Encoding:
 
     def coded(self, source: str, labels: Array) -> Array:
         """The labels as classes 0 … K−1, or as numbers if no classes are expected."""
+        if labels.ndim > 1:  # one for each token
+            return labels
         if self.classes is None:
             if labels.dtype.kind == "U":
                 first = int(np.argmin([is_number(label) for label in labels]))

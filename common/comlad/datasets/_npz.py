@@ -1,5 +1,7 @@
 """Reader for .npz archives of numpy."""
 
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 from zipfile import is_zipfile
 
@@ -18,14 +20,7 @@ def read_npz(data: str, *, needs_labels: bool = True) -> Samples:
     Raises:
         ConfigError: The file cannot be read or lacks an array; names the key `data`.
     """
-    # Of other files numpy says only that it would have to load a pickle.
-    require(is_zipfile(data), "data", data, "must be an .npz file of numpy")
-    try:
-        with open(data, "rb") as opened, np.load(opened, allow_pickle=False) as file:
-            names = list(file.files)
-            arrays = {name: _array(file, name) for name in _NAMES if name in names}
-    except Exception as error:  # zipfile, zlib and numpy raise many types
-        raise invalid("data", data, f"must be an .npz file of numpy ({error})") from error
+    names, arrays = read_arrays(data, _NAMES)
     required = ("features", "labels") if needs_labels else ("features",)
     if missing := [name for name in required if name not in arrays]:
         requirement = (
@@ -44,6 +39,20 @@ def read_npz(data: str, *, needs_labels: bool = True) -> Samples:
         owners=arrays.get("owners"),
         test=None if test[0] is None else test,
     )
+
+
+def read_arrays(data: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
+    """The names of all arrays of a file, and those of the wanted arrays that it has."""
+    require(Path(data).exists(), "data", data, "does not exist")
+    # Of other files numpy says only that it would have to load a pickle.
+    require(is_zipfile(data), "data", data, "must be an .npz file of numpy")
+    try:
+        with open(data, "rb") as opened, np.load(opened, allow_pickle=False) as file:
+            names = list(file.files)
+            arrays = {name: _array(file, name) for name in wanted if name in names}
+    except Exception as error:  # zipfile, zlib and numpy raise many types
+        raise invalid("data", data, f"must be an .npz file of numpy ({error})") from error
+    return names, arrays
 
 
 def _array(file: NpzFile, name: str) -> Any:

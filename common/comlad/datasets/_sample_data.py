@@ -96,6 +96,10 @@ class SampleData:
         "data_seed",
         "classes",
     )
+    # Keys that not even devices with data of their own are sent.
+    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test",)
+    # Keys that need `data = "devices"`.
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = KEYS
 
     data: str = "digits"
     label: str = "label"
@@ -135,7 +139,7 @@ class SampleData:
             requirement = "must be left out, since only .csv, .tsv and .parquet files have columns"
             require(self.label == "label", "label", self.label, requirement)
             require(self.owner is None, "owner", self.owner, requirement)
-        for key in KEYS:
+        for key in self.DEVICE_KEYS:
             requirement = 'must be left out unless data = "devices"'
             require(getattr(self, key) is None, key, getattr(self, key), requirement)
 
@@ -179,13 +183,12 @@ class SampleData:
 
     def resolve_paths(self, directory: PurePath) -> Self:
         """The same problem with the paths in `data` and `test` resolved against `directory`."""
-        if self.data != DEVICES:
-            return replace(self, data=resolve_data(self.data, directory))
-        return replace(self, test=self.test and resolve_data(self.test, directory))
+        data = self.data if self.data == DEVICES else resolve_data(self.data, directory)
+        return replace(self, data=data, test=self.test and resolve_data(self.test, directory))
 
     def load(self, subsets: int, seed: int) -> Data:
         """Read the samples, split them into subsets, and encode them."""
-        samples = self.read()
+        samples = self.read_subsets(subsets)
         labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
         classes = self.class_labels or self.classes_of(self.data, labels)
         encoding = Encoding(self.label, samples.features.shape[1:], samples.columns, classes)
@@ -253,7 +256,20 @@ class SampleData:
 
     def read(self) -> Samples:
         """The samples with the labels of their source."""
-        return read_samples(self.data, self.label, self.owner)
+        return self.read_source(self.data)
+
+    def read_source(self, source: str) -> Samples:
+        """The samples of `data`, of `test` or of a device."""
+        return read_samples(source, self.label, self.owner)
+
+    def read_subsets(self, subsets: int) -> Samples:
+        """The samples that are to be split into so many subsets."""
+        return self.read()
+
+    def blank_sample(self, encoding: Encoding) -> Arrays:
+        """One encoded sample, which stands in for data that a process lacks."""
+        label = np.zeros(1, np.float64 if encoding.classes is None else np.int64)
+        return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
         """Hold out samples if there is no test set, and split the others into subsets.

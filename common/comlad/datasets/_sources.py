@@ -5,6 +5,7 @@ from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
 from pathlib import Path, PurePath
+from typing import Any
 
 from comlad.config import invalid, is_reference, loaded_function, require
 from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
@@ -43,7 +44,7 @@ def read_samples(data: str, label: str = "label", owner: str | None = None) -> S
     if data == "fashion-mnist":
         return _read_fashion_mnist()
     if is_reference(data):
-        return _call_function(data)
+        return _read_function(data)
     return _read_path(data, label, owner)
 
 
@@ -84,13 +85,18 @@ def source_files(data: str) -> list[Path]:
     return []
 
 
-def _call_function(data: str) -> Samples:
-    """The samples that a function returns, without arguments, as two or four arrays."""
+def call_function(data: str) -> Any:
+    """Call FILE.py:FUNCTION without arguments; its error becomes a ConfigError."""
     function = loaded_function(data)
     try:
-        result = function()
+        return function()
     except Exception as error:
         raise invalid("data", data, f"fails with {type(error).__name__}: {error}") from error
+
+
+def _read_function(data: str) -> Samples:
+    """The samples that a function returns as two or four arrays."""
+    result = call_function(data)
     if not isinstance(result, tuple | list) or len(result) not in (2, 4):
         requirement = (
             "must return (features, labels) or (features, labels, test_features, test_labels)"

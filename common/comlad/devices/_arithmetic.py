@@ -136,6 +136,8 @@ def _two_steps(optimizer: Optimizer, dtype: np.dtype[Any]) -> NDArray[Any]:
 
 def _made_up(example: Arrays) -> Arrays:
     """Fixed samples with the shape and the label of one example."""
+    if example["features"].dtype == np.int64:  # any token has an embedding that looks random
+        return {name: example[name] for name in ("features", "labels")}
     shape = _SAMPLES, *example["features"].shape[1:]
     return {
         "features": _fixed_numbers(math.prod(shape)).reshape(shape),

@@ -26,6 +26,7 @@ from comlad.experiment._run_warnings import run_warnings
 from comlad.experiment._start import model_file, read_start
 from comlad.experiment._toml_tables import (
     changed_tables,
+    code_directories,
     python_files,
     read_experiment,
     read_experiment_file,
@@ -52,6 +53,7 @@ __all__ = [
     "changed_tables",
     "check_delta",
     "check_guarantee",
+    "code_directories",
     "describe_participants",
     "draw_participants",
     "experiment_warnings",

@@ -13,6 +13,7 @@ from comlad.problems import Problem
 COMMITMENT_BYTES = 64
 # Relative to the largest gradient: a shift of all coordinates by more costs accuracy.
 MAX_TOLERANCE = 1e-2
+_NETWORKS = ("torch", "language-model", "vision")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,8 @@ class Audit:
         device = getattr(problem, "device", "cpu")
         right = "must be 'cpu' with [audit]: a GPU may round so coarsely that honest devices fail"
         require(device == "cpu", "[problem] device", device, right)
+        right = "must be false with [audit]: the bits of a reply would depend on a host's cores"
+        require(not getattr(problem, "all_cores", False), "[problem] all_cores", True, right)
         right = f"must be at most {participants}, the replies of a round"
         require((self.per_round or 1) <= participants, "[audit] per_round", self.per_round, right)
 
@@ -87,7 +90,7 @@ def with_audit_defaults(
     keeps_subsets = problem.get("weights") == "samples" or problem.get("split_among") == "honest"
     if coding.get("kind", "cyclic") == "cyclic" and not keeps_subsets:
         coding = {"tasks": "redrawn", **coding}
-    if problem.get("kind") == "torch" and problem.get("device", "auto") == "auto":
+    if problem.get("kind") in _NETWORKS and problem.get("device", "auto") == "auto":
         problem = {**problem, "device": "cpu"}
     aggregator = aggregator or {"before": [{"kind": "arc"}]}
     return {"aggregator": aggregator, "coding": coding, "problem": problem}

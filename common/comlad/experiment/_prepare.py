@@ -58,6 +58,7 @@ from comlad.problems import (
     Data,
     FiniteSumObjective,
     Objective,
+    Pretrained,
     Problem,
     ScaledObjective,
     rounding_bound,
@@ -311,6 +312,8 @@ def prepare(experiment: Experiment) -> Prepared:
         experiment.local.optimizer.load()
     with error_context("[problem]"):
         try:
+            if isinstance(experiment.problem, Pretrained):
+                experiment = replace(experiment, problem=experiment.problem.pinned())
             problem, data, shown = _load(experiment)
             objective = problem.objective(shown)
             experiment = with_default_batch(experiment, objective)

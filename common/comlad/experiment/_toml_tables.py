@@ -33,7 +33,7 @@ from comlad.experiment._evaluation import Evaluation
 from comlad.experiment._exchange import Exchange, with_exchange
 from comlad.experiment._experiment import Command, Experiment
 from comlad.experiment._privacy_table import Privacy
-from comlad.problems import PROBLEMS
+from comlad.problems import PROBLEMS, Pretrained
 from comlad.registry import Registry
 from comlad.steps import STEPS
 
@@ -207,6 +207,12 @@ def python_files(experiment: Experiment) -> dict[Path, bytes]:
     tables = write_experiment(experiment)
     del tables["name"]  # the only string that may end in ".py" without being a reference
     return referenced_files(tables)
+
+
+def code_directories(experiment: Experiment) -> list[Path]:
+    """The values of --code for devices on this host: where Python files and models are."""
+    models = experiment.problem.directories if isinstance(experiment.problem, Pretrained) else []
+    return sorted({path.parent for path in (*python_files(experiment), *models)})
 
 
 def _without_replaced_parameters(

@@ -1,9 +1,11 @@
 """Problems: the loss F(x) = f_1(x) + … + f_N(x), with one f_k for each subset D_k of the data."""
 
 from comlad.datasets import Arrays, Data
+from comlad.problems._language_model import LanguageModel
 from comlad.problems._least_squares import LeastSquares
 from comlad.problems._linear_regression import LinearRegression
 from comlad.problems._logistic_regression import LogisticRegression
+from comlad.problems._pretrained import Pretrained, Vision
 from comlad.problems._protocol import (
     ClippingObjective,
     FiniteSumObjective,
@@ -21,7 +23,7 @@ from comlad.problems._rounding import rounding_bound
 from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
-from comlad.problems._torch import Torch
+from comlad.problems._torch import NeuralNetwork, Torch
 from comlad.registry import Registry
 
 __all__ = [
@@ -31,19 +33,23 @@ __all__ = [
     "Data",
     "FiniteSumObjective",
     "LabelledObjective",
+    "LanguageModel",
     "LeastSquares",
     "LinearProblem",
     "LinearRegression",
     "LogisticRegression",
+    "NeuralNetwork",
     "Objective",
     "PartialObjective",
     "PredictingObjective",
+    "Pretrained",
     "Problem",
     "Quadratic",
     "RidgeRegression",
     "ScaledObjective",
     "SoftmaxRegression",
     "Torch",
+    "Vision",
     "clipped_sum",
     "recalls",
     "rounding_bound",
@@ -54,6 +60,7 @@ PROBLEMS: Registry[Problem] = Registry(
     "problems",
     Problem,
     {
+        "language-model": LanguageModel,
         "least-squares": LeastSquares,
         "linear-regression": LinearRegression,
         "logistic-regression": LogisticRegression,
@@ -61,5 +68,6 @@ PROBLEMS: Registry[Problem] = Registry(
         "ridge-regression": RidgeRegression,
         "softmax-regression": SoftmaxRegression,
         "torch": Torch,
+        "vision": Vision,
     },
 )

@@ -1,6 +1,7 @@
 """The interface of problems and of their objective functions."""
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
@@ -59,6 +60,10 @@ class Objective(Protocol):
     def named_arrays(self, model: NDArray[np.float64]) -> Arrays:
         """The arrays of a neural network by name, for model.safetensors; else empty."""
         return {}
+
+    def export(self, model: Vector, directory: Path) -> bool:
+        """Write a new directory for the model's own library; False: `named_arrays` are saved."""
+        return False
 
     def check_batches(self, batch: int | None) -> None:
         """Raise ConfigError if a subset gives no gradient of so many samples; None: of all."""

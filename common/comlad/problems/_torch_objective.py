@@ -2,83 +2,138 @@
 
 Each gradient is computed by one thread with a copy of the module of its own, and with one thread
 inside PyTorch. So its bits do not depend on the number of cores, nor on what is computed beside it.
+With `all_cores` it is the other way round: one gradient at a time, by all threads of PyTorch.
 """
 
+import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from copy import copy
-from functools import partial
-from typing import Any, Self, TypeVar
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Generic, Literal, TypeVar
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 from numpy.random import Generator, SeedSequence
 from numpy.typing import NDArray
 
-from comlad.config import invalid, is_reference, loaded_function, require, unknown
+from comlad.config import invalid, is_reference, loaded_function
 from comlad.cores import available_cores
 from comlad.datasets import Arrays, Data
-from comlad.problems._linear_models import check_samples, class_count, class_weights, subset_scales
+from comlad.errors import ConfigError
+from comlad.problems._linear_models import check_samples, subset_scales
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective, Vector
-from comlad.problems._scores import scores
-from comlad.problems._torch_modules import LOSSES, MODULES, weighted_cross_entropy
-from comlad.problems._torch_network import Network, Replica, checksum, draw, first_line
+from comlad.problems._torch import NeuralNetwork
+from comlad.problems._torch_network import (
+    Forward,
+    Network,
+    Replica,
+    checksum,
+    draw,
+    first_line,
+    use_threads,
+)
+from comlad.problems._transformers import savable_part, save_whole
 
 T = TypeVar("T")
+P = TypeVar("P", bound=NeuralNetwork)
 
-# Samples that are computed at a time, which bounds the memory for activations.
-_MAX_CHUNK = 128
-# Those of an image: up to red, green, blue and opacity.
-_MAX_CHANNELS = 4
+logger = logging.getLogger(__name__)
+
+# The most samples that are computed at a time, and the most outputs of all layers for them.
+_MAX_CHUNK, _MAX_ACTIVATIONS = 128, 2**26
+# An evaluation logs its progress after so many outputs of layers: about half a minute of a core.
+_LOG_EVERY = 2**30
+
+# A process has several objectives of one problem, for other samples; they share a pretrained model.
+_networks: WeakValueDictionary[Hashable, Network] = WeakValueDictionary()
 
 
-class TorchObjective(Objective):
-    """f_k(x) = s_k Σ_{D_k} loss; x has the parameters of a module.
+class TorchObjective(Objective, Generic[P]):
+    """f_k(x) = s_k Σ_{D_k} loss; x has the trained parameters of a module.
+
+    A subclass builds the module, passes samples through it, and calls `_start` once it can.
 
     Args:
-        data: The samples in subsets. Labels are classes if they are integers.
-        model: As in `Torch`.
-        loss: As in `Torch`.
-        device: As in `Torch`.
+        data: The samples in subsets.
+        problem: The keys.
     """
 
     dtype = np.dtype(np.float32)
     evaluation_every = 10
-    evaluation_samples = 5000
+    evaluation_samples: int | Literal["all"] = 5000
+    _MIN_CHUNK = 1
 
-    def __init__(self, data: Data, model: str, loss: str, device: str) -> None:
-        features, labels, sizes = (data.train[name] for name in ("features", "labels", "sizes"))
+    def __init__(self, data: Data, problem: P) -> None:
+        try:
+            features, labels, sizes = (data.train[x] for x in ("features", "labels", "sizes"))
+        except KeyError as missing:
+            raise ConfigError(f"a neural network without an array {missing}") from missing
         flat = features.reshape(*features.shape[:1], math.prod(features.shape[1:]))
-        check_samples(flat, labels, sizes)
-        self.features, self.labels, self.sizes = features, labels, sizes.astype(np.intp)
+        check_samples(flat, np.empty(labels.shape[:1], bool), sizes)
+        self.features: NDArray[Any] = features
+        self.labels: NDArray[Any] = labels
+        self.sizes = sizes.astype(np.intp)
         self.scales = subset_scales(self.sizes, data.train.get("scales"))
-        self.held_out, self._encoding = data.held_out, data.encoding
+        self.held_out, self._problem = data.held_out, problem
         self._starts = np.cumsum(self.sizes) - self.sizes
-        self._classes = None
-        if labels.dtype.kind in "iu":
-            self._classes = class_count(labels, data.train.get("classes"))
-        self._model_name, self._loss_name = model, loss
-        self._loss = _function("loss", loss, LOSSES)
-        if self._classes and (weights := class_weights(data.train, self._classes)) is not None:
-            self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
-        # Two samples, since a module may mistake one for a sample without a batch.
-        example = _inputs(features[[0, -1]], "cpu")
-        self._example_targets = self._targets(labels[[0, -1]], "cpu")
-        build = _function("model", model, MODULES)
-        if model in MODULES:
-            build = partial(build, example.shape[1:], self._classes or 1)
-        self._network = Network(model, build, _device(device), example, self._check_outputs)
-        self.draws_randomly = self._network.draws[True]
-        self.threads = available_cores() if self._network.device.type == "cpu" else 1
-        # Threads inside PyTorch would change the last bits.
-        self._pool = ThreadPoolExecutor(self.threads, "torch", torch.set_num_threads, (1,))
+        self._classes: int | None = None
+
+    def _start(self, features: NDArray[Any], labels: NDArray[Any], longer: float = 1) -> None:
+        """Make the network, and try it on two samples; real ones are so many times `longer`."""
+        problem, name, shape = self._problem, self._problem.model, self._batch_shape(features)
+
+        def trial(module: Any) -> Forward:
+            try:
+                return self._forward(module, features, labels, "cpu")
+            except Exception as error:
+                requirement = f"must accept a batch of shape {shape} ({first_line(error)})"
+                raise invalid("model", name, requirement) from error
+
+        key = problem, is_reference(name) and loaded_function(name), shape, self._classes
+        if not isinstance(problem, Pretrained):
+            network = Network(problem, self._build, trial, self._check)
+        else:
+            network = _networks.get(key) or Network(problem, self._build, trial, self._check)
+            _networks[key] = network
+        self._network, self._activations = network, max(network.activations / 2 * longer, 1)
+        fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
+        self._chunk = problem.micro_batch or max(fitting, self._MIN_CHUNK)
+        self.draws_randomly, self.has_short_floats = network.draws[True], network.has_short_floats
+        cores = available_cores() if network.device.type == "cpu" else 1
+        self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
+        self._pool = ThreadPoolExecutor(self.threads, "torch", use_threads, (self._inner_threads,))
+
+    @abstractmethod
+    def _build(self) -> Any:
+        """A new module."""
+
+    @abstractmethod
+    def _forward(
+        self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
+    ) -> Forward:
+        """Pass a batch through the module."""
+
+    @abstractmethod
+    def _check(self, module: Any, example: Forward) -> Any:
+        """Raise ConfigError unless the module can be trained; returns `Network.traits`."""
+
+    def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
+        return features.shape
+
+    def _terms(self, labels: NDArray[Any]) -> int:
+        """The number of terms of which the loss of these samples is the mean."""
+        return len(labels)
 
     @property
     def dimension(self) -> int:
         return self._network.dimension
 
-    def initial(self, rng: Generator) -> NDArray[np.float64]:
+    def initial(self, rng: Generator) -> Vector:
         return self._network.initial(int(rng.integers(2**63)))
 
     def gradients(self, model: Vector, subsets: NDArray[np.intp]) -> NDArray[np.float32]:
@@ -88,101 +143,98 @@ class TorchObjective(Objective):
     def sampled_gradients(
         self, model: Vector, subsets: NDArray[np.intp], samples: Sequence[NDArray[np.intp]]
     ) -> NDArray[np.float32]:
-        result = np.zeros((len(subsets), self.dimension), np.float32)
+        result = np.empty((len(subsets), self.dimension), np.float32)
 
         def compute(row: int, replica: Replica) -> None:
-            self._add_gradient(replica, int(subsets[row]), samples[row], result[row])
+            self._write_gradient(replica, int(subsets[row]), samples[row], result[row])
 
-        self._map(compute, len(subsets), model, training=True)
+        list(self._map(compute, len(subsets), model, training=True))
         return result
 
-    def with_flipped_labels(self) -> Self:
-        flipped = copy(self)
-        flipped.labels = (self._classes or 1) - 1 - self.labels
-        return flipped
-
     def loss(self, model: NDArray[np.float64]) -> float:
-        def total(outputs: Any, targets: Any) -> float:
-            return float(self._loss(outputs, targets)) * len(targets)
-
-        return sum(self._batches(total, model, self.features, self.labels)) / len(self.labels)
-
-    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
-        metrics, test = {"loss": self.loss(model)}, self.held_out
-        if test and (outputs := self.outputs(model, test["features"])) is not None:
-            metrics |= scores(outputs, test["labels"], self._encoding)
-        return metrics
-
-    def outputs(self, model: NDArray[np.float64], features: NDArray[Any]) -> Vector | None:
-        def as_rows(outputs: Any, _: Any) -> Any:
-            return outputs.reshape(len(outputs), -1)[:, : self._classes].float().cpu().numpy()
-
-        shape = self._network.output_shape
-        has_logits = self._classes and len(shape) == 2 and shape[1] >= self._classes
-        if not has_logits and (self._classes or math.prod(shape) != 2):  # of two samples
-            return None
-        return np.concatenate(self._batches(as_rows, model, features, np.zeros(len(features))))
-
-    def check_batches(self, batch: int | None) -> None:
-        """Try the module on the smallest batch, and on the samples with the extreme values."""
-        subset = int(np.where(self.sizes > 0, self.sizes, np.inf).argmin())
-        size = int(self.sizes[subset])
-        trials = {}
-        if min(size, batch or size) == 1:
-            cause = f"device {subset} has one sample" if size == 1 else "[sampling] batch is 1"
-            trials[f"a batch of one sample, since {cause}"] = self._starts[[subset]]
-        if (features := self.features).ndim == 2:  # perhaps codes for an embedding
-            extremes = np.array([features.argmin(), features.argmax()]) // features.shape[1]
-            trials[f"features from {features.min():g} to {features.max():g}"] = extremes
-
-        def forward(members: NDArray[np.intp], _: int, replica: Replica) -> None:
-            self._apply(lambda *_: None, replica, features, self.labels, members)
-
-        for description, members in trials.items():
-            try:
-                self._map(partial(forward, members), 1, self._network.initial(0), training=True)
-            except Exception as error:
-                requirement = f"must accept {description} ({first_line(error)})"
-                raise invalid("model", self._model_name, requirement) from error
+        losses = self._batches(lambda batch: float(batch.loss()), model, self.features, self.labels)
+        return self._mean(losses, self.labels)
 
     def named_arrays(self, model: NDArray[np.float64]) -> Arrays:
         """The module's `state_dict()` with these parameters."""
         return self._network.state(model)
 
-    def _add_gradient(
+    def export(self, model: Vector, directory: Path) -> bool:
+        with self._network.replica(self._network.values(model), training=False) as replica:
+            if (part := savable_part(replica.module)) is not None:
+                save_whole(part, directory)
+        return part is not None
+
+    @cached_property
+    def _terms_per_sample(self) -> list[float]:
+        return [self._terms(x) / max(len(x), 1) for x in np.split(self.labels, self._starts[1:])]
+
+    def _write_gradient(
         self, replica: Replica, subset: int, chosen: NDArray[np.intp], row: NDArray[np.float32]
     ) -> None:
-        """Add the estimate of f_k's gradient from the chosen samples to `row`."""
+        """Write the estimate of f_k's gradient from the chosen samples to `row`."""
+        if not len(chosen):
+            row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
-        for chunk in _chunks(len(chosen)):
+        for chunk in self._chunks(len(chosen)):
             members = self._starts[subset] + chosen[chunk]
             loss = self._apply(
-                self._loss, replica, self.features, self.labels, members, subset=subset
+                lambda batch: batch.loss(),
+                replica,
+                self.features,
+                self.labels,
+                members,
+                subset=subset,
             )
             gradients = torch.autograd.grad(loss, replica.parameters, materialize_grads=True)
+            factor = scale * self._terms(self.labels[members]) / self._terms_per_sample[subset]
             for part, gradient in zip(parts, gradients, strict=True):
-                part.add_(gradient.flatten().cpu(), alpha=scale * len(members))
+                before = part if chunk.start else part.new_zeros(())
+                torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
+
+    def _test(
+        self, model: Vector, keep: Callable[[Forward], T] | None = None
+    ) -> tuple[float, dict[str, float], list[T]]:
+        """The training loss; the held-out loss and own metrics; `keep` of each held-out batch."""
+
+        def measure(batch: Forward) -> tuple[dict[str, float], list[T]]:
+            own = self._problem.own_metrics(batch.outputs, batch.targets)
+            return {"loss": float(batch.loss()), **own}, [keep(batch)] if keep else []
+
+        features, labels = self.held_out["features"], self.held_out["labels"]
+        batches = self._batches(measure, model, features, labels)
+        means = {name: self._mean([x[name] for x, _ in batches], labels) for name in batches[0][0]}
+        loss = means["loss"] if features is self.features else self.loss(model)
+        return loss, means, [each for _, kept in batches for each in kept]
+
+    def _mean(self, of_batches: Sequence[float], labels: NDArray[Any]) -> float:
+        terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
+        return sum(x * count for x, count in zip(of_batches, terms, strict=True)) / sum(terms)
 
     def _batches(
         self,
-        function: Callable[[Any, Any], T],
-        model: NDArray[np.float64],
+        function: Callable[[Forward], T],
+        model: Vector,
         features: NDArray[Any],
         labels: NDArray[Any],
     ) -> list[T]:
-        """`function(outputs, targets)` for batches of all samples."""
-        everything, chunks = np.arange(len(labels)), _chunks(len(labels))
+        """Apply a function to batches of all samples."""
+        everything, chunks = np.arange(len(labels)), self._chunks(len(labels))
 
         def compute(i: int, replica: Replica) -> T:
-            result: T = self._apply(function, replica, features, labels, everything[chunks[i]])
-            return result
+            return self._apply(function, replica, features, labels, everything[chunks[i]])
 
-        return self._map(compute, len(chunks), model, training=False)
+        results, every = [], math.ceil(_LOG_EVERY / self._activations / self._chunk)
+        for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
+            results.append(result)
+            if len(chunks) > every and i % every == 0:
+                logger.info("evaluated %d of %d samples", chunks[i].stop, len(labels))
+        return results
 
     def _map(
         self, compute: Callable[[int, Replica], T], count: int, model: Vector, *, training: bool
-    ) -> list[T]:
+    ) -> Iterator[T]:
         """`compute(i, replica)` for i < `count`, with modules that have the model's parameters."""
         values = self._network.values(model)
 
@@ -191,26 +243,26 @@ class TorchObjective(Objective):
                 return compute(i, replica)
 
         if self._network.device.type != "cpu":
-            return [run(i) for i in range(count)]
-        return list(self._pool.map(run, range(count)))
+            return map(run, range(count))
+        return self._pool.map(run, range(count))
 
     def _apply(
         self,
-        function: Callable[[Any, Any], Any],
+        function: Callable[[Forward], T],
         replica: Replica,
         features: NDArray[Any],
         labels: NDArray[Any],
         members: NDArray[np.intp],
         *,
         subset: int | None = None,
-    ) -> Any:
-        """`function(outputs, targets)` for some samples, all of one subset if it is given."""
-        device, training = self._network.device, replica.module.training
-        inputs, targets = _inputs(features[members], device), self._targets(labels[members], device)
+    ) -> T:
+        """Apply a function to a batch of some samples, all of one subset if it is given."""
+        device, training = self._network.device, replica.training
+        batch = features[members], labels[members]
 
-        def forward() -> Any:
+        def forward() -> T:
             with torch.set_grad_enabled(training):
-                return function(replica.module(inputs), targets)
+                return function(self._forward(replica.module, *batch, device))
 
         if not self._network.draws[training]:
             return forward()
@@ -219,69 +271,9 @@ class TorchObjective(Objective):
         if subset is not None:
             members = np.append(subset, members - self._starts[subset])
         seed = SeedSequence([checksum(replica.parameters), *members.tolist()])
-        return draw(int(seed.generate_state(1, np.uint64)[0]), device, forward)
+        return draw(int(seed.generate_state(1, np.uint64)[0]), device, forward, self._inner_threads)
 
-    def _targets(self, labels: NDArray[Any], device: Any) -> Any:
-        kind = torch.float32 if self._classes is None else torch.int64
-        return torch.tensor(labels, device=device, dtype=kind)
-
-    def _check_outputs(self, outputs: Any) -> None:
-        """Raise ConfigError unless the loss accepts what the module returns for the example."""
-        shape, targets = tuple(getattr(outputs, "shape", ())), self._example_targets
-        if self._loss_name == "cross-entropy" and self._classes is not None:
-            fits = len(shape) == 2 and shape[1] >= self._classes
-            found = (
-                f"shape {shape}" if torch.is_tensor(outputs) else f"type {type(outputs).__name__}"
-            )
-            requirement = (
-                f"returned outputs of {found} for two samples: must be a tensor of shape "
-                f"(2, {self._classes}), an output for each class"
-            )
-            require(fits, "model", self._model_name, requirement)
-        try:
-            loss = self._loss(outputs, targets)
-            valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
-            if valid:
-                loss.backward()  # fails for some labels that the loss accepts
-        except Exception as error:
-            requirement = f"must accept outputs of shape {shape} and labels {targets.tolist()}"
-            raise invalid(
-                "loss", self._loss_name, f"{requirement} ({first_line(error)})"
-            ) from error
-        requirement = f"returned {loss}: must return a scalar tensor, computed from the outputs"
-        require(valid, "loss", self._loss_name, requirement)
-
-
-def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:
-    """The function that a parameter names, built in or from a file."""
-    if name in builtin:
-        return builtin[name]
-    if not is_reference(name):
-        raise unknown(key, name, [*builtin, "FILE.py:FUNCTION"])
-    return loaded_function(name)
-
-
-def _device(name: str) -> Any:
-    if name == "auto":
-        name = "cuda" if torch.cuda.is_available() else "cpu"
-    requirement = "PyTorch finds no GPU here: must be 'cpu' or 'auto'"
-    require(name == "cpu" or torch.cuda.is_available(), "device", name, requirement)
-    return torch.device(name)
-
-
-# Both copy, since an array's address may not be aligned, which can change the last bits.
-
-
-def _inputs(features: NDArray[Any], device: Any) -> Any:
-    """Samples as the module gets them."""
-    inputs = torch.tensor(features, device=device)
-    inputs = inputs / 255 if inputs.dtype == torch.uint8 else inputs.float()
-    if inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(inputs.shape[1:3]):
-        return inputs.permute(0, 3, 1, 2).clone(memory_format=torch.contiguous_format)
-    return inputs.unsqueeze(1) if inputs.ndim == 3 else inputs
-
-
-def _chunks(count: int) -> list[slice]:
-    """Slices of about the same length: some modules do not accept a single sample."""
-    chunks = math.ceil(count / _MAX_CHUNK)
-    return [slice(count * i // chunks, count * (i + 1) // chunks) for i in range(chunks)]
+    def _chunks(self, count: int) -> list[slice]:
+        """Slices of about the same length, which bound the memory for activations."""
+        chunks = math.ceil(count / self._chunk)
+        return [slice(count * i // chunks, count * (i + 1) // chunks) for i in range(chunks)]

@@ -24,7 +24,15 @@ from comlad.devices import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, de
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment import Downlink, Local, Prepared, Privacy
-from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Objective, Problem
+from comlad.problems import (
+    PROBLEMS,
+    Arrays,
+    Data,
+    FiniteSumObjective,
+    Objective,
+    Pretrained,
+    Problem,
+)
 from comlad.registry import Registry
 from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
@@ -339,9 +347,10 @@ def _with_kept_count(stage: Compressor, width: int) -> Compressor:
 
 
 def _component(family: Registry[T], part: T) -> pb.Component:
-    table = family.write(part)
+    table = family.write(part.announced() if isinstance(part, Pretrained) else part)
     # Devices with data of their own need the keys that say what it must be like.
-    for name in ("test",) if is_on_devices(part) else getattr(part, "SERVER_ONLY", ()):
+    unused = () if is_on_devices(part) else getattr(part, "SERVER_ONLY", ())
+    for name in (*unused, *getattr(part, "EVALUATION_KEYS", ())):
         table.pop(name, None)
     table, digests = without_directories(table)
     return pb.Component(
@@ -361,9 +370,10 @@ def _part(family: Registry[T], component: pb.Component, code: Sequence[Path]) ->
     except (ValueError, RecursionError) as error:
         raise _unreadable(family, component, error) from error
     try:
-        return family.read(table)
+        part = family.read(table)
     except ConfigError as error:
         raise _unreadable(family, component, error) from error
+    return part.on_device(code) if isinstance(part, Pretrained) else part
 
 
 def _unreadable(family: Registry[T], component: pb.Component, error: Exception) -> MessageError:

@@ -13,7 +13,7 @@ from comlad.config import require, write_ids
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import Command, Experiment, process_groups
-from comlad.problems import Torch
+from comlad.problems import NeuralNetwork
 from comlad_deploy.files import write_bytes, write_text
 from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles
 
@@ -80,7 +80,7 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     honest, byzantine = ([device for (device,) in each] for each in groups)
     jobs = {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids}
-    is_network = isinstance(experiment.problem, Torch)
+    is_network = isinstance(experiment.problem, NeuralNetwork)
     paths = [f"files/{name}" for name in sorted(files.copied)]
     values = {
         "namespace": json.dumps(deployment.namespace),

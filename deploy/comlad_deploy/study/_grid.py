@@ -75,8 +75,8 @@ class Results:
 
     @property
     def default_metric(self) -> str:
-        """The accuracy if there is one, else the loss."""
-        return "accuracy" if "accuracy" in self.metrics else "loss"
+        """The accuracy or the perplexity if there is one, else the loss."""
+        return next((name for name in ("accuracy", "perplexity") if name in self.metrics), "loss")
 
     @property
     def rounds(self) -> int:

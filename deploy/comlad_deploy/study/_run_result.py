@@ -14,9 +14,10 @@ from numpy.typing import NDArray
 
 from comlad.compression import HasErrorBounds
 from comlad.config import is_reference, loaded_function, without_directories
-from comlad.datasets import source_files
+from comlad.datasets import DEVICE_ID, source_files
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, Prepared, read_start, write_experiment
+from comlad.problems import Pretrained
 from comlad.runs import Bytes, Metrics, RunReader, Totals, metrics_from_json, model_sha256, reading
 from comlad_deploy.files import write_text
 from comlad_deploy.study._file import Links
@@ -215,6 +216,8 @@ def result_key(
     Raises:
         ConfigError: Two of the Python files have the same name, or `start_from` has no model.
     """
+    if isinstance(experiment.problem, Pretrained):  # with the digest of its files
+        experiment = replace(experiment, problem=experiment.problem.pinned())
     tables = write_experiment(experiment)
     del tables["name"]
     if experiment.start_from is not None:
@@ -235,8 +238,11 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
     """The files of the devices' own data, and those of [problem] that are no Python files."""
     named = [problem.get(key) for key in ("data", "test", "arrays")]
     sources = [x for x in named if isinstance(x, str) and x != "devices" and not is_reference(x)]
-    if data is not None:
-        sources += [data.replace("{device}", str(device)) for device in range(devices)]
+    sources = [
+        source.replace(DEVICE_ID, str(device))
+        for source in (sources if data is None else [*sources, data])
+        for device in range(devices if DEVICE_ID in source else 1)
+    ]
     return [path for source in sources for path in source_files(source)]
 
 

@@ -5,6 +5,7 @@ from samples import fresh_rng
 from comlad.datasets import Data, SampleData, describe_data, sample_data
 from comlad.problems import PROBLEMS
 
+PRETRAINED = "language-model", "vision"  # their default models are large
 NETWORK = pytest.param("torch", marks=pytest.mark.torch)
 
 
@@ -48,7 +49,9 @@ def test_a_sample_of_all_is_the_data() -> None:
         assert everything.train[name].tobytes() == array.tobytes()
 
 
-@pytest.mark.parametrize("kind", [*sorted(PROBLEMS.builtin.keys() - {"torch"}), NETWORK])
+@pytest.mark.parametrize(
+    "kind", [*sorted(PROBLEMS.builtin.keys() - {"torch", *PRETRAINED}), NETWORK]
+)
 def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     problem = PROBLEMS.read({"kind": kind})
     data = problem.load(5, 0)

@@ -113,7 +113,7 @@ class TestGradients:
 
         monkeypatch.setattr("comlad.problems._torch_objective._MAX_CHUNK", 4)
 
-        assert network.gradients(x, np.arange(N)) == pytest.approx(whole, abs=1e-5)
+        assert objective().gradients(x, np.arange(N)) == pytest.approx(whole, abs=1e-5)
 
     def test_flipped_labels_change_them(self) -> None:
         network, relabelled = objective(), objective(labels=2 - images()["labels"])

@@ -1,0 +1,202 @@
+"""The objective of a pretrained vision model: its head, and images as it expects them."""
+
+import inspect
+import json
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from comlad.config import is_reference, require
+from comlad.datasets import Data
+from comlad.errors import ConfigError
+from comlad.problems._pretrained import Vision
+from comlad.problems._protocol import Vector
+from comlad.problems._torch_labels import LabelObjective
+from comlad.problems._transformers import (
+    head_parameters,
+    load_module,
+    save_whole,
+    with_lora,
+    without_adapters,
+)
+
+# Pillow's numbers, which transformers uses.
+_RESAMPLE = {"bilinear": 2, "bicubic": 3}
+_PROCESSOR = "preprocessor_config.json"
+
+
+@dataclass(frozen=True, slots=True)
+class _Preprocessing:
+    """Resizes images with pixels from 0 to 1, and normalises each channel.
+
+    Args:
+        size: Height and width; None: as they are.
+        moves_positions: Whether the model must be told to interpolate its position embeddings.
+    """
+
+    size: tuple[int, ...] | None
+    mean: tuple[float, ...]
+    std: tuple[float, ...]
+    interpolation: str
+    moves_positions: bool = False
+
+    def __call__(self, images: Any) -> Any:
+        if self.size not in (None, tuple(images.shape[2:])):
+            images = F.interpolate(images, self.size, mode=self.interpolation, antialias=True)
+        mean, std = (images.new_tensor(x)[:, None, None] for x in (self.mean, self.std))
+        return (images.clamp(0, 1) - mean) / std  # a grey image gets all channels
+
+    def to_json(self) -> dict[str, Any]:
+        """The configuration of an image processor of transformers that does the same."""
+        size = {"size": {"height": self.size[0], "width": self.size[1]}} if self.size else {}
+        return size | {
+            "image_processor_type": "ViTImageProcessor",
+            "do_convert_rgb": len(self.mean) == 3,
+            "do_resize": bool(size),
+            "resample": _RESAMPLE[self.interpolation],
+            "image_mean": self.mean,
+            "image_std": self.std,
+        }
+
+
+class ImageObjective(LabelObjective[Vision]):
+    """The cross-entropy of a model of transformers or timm."""
+
+    evaluation_samples = 1000
+
+    def __init__(self, data: Data, problem: Vision) -> None:
+        for part in (data.train, data.held_out):
+            if "features" in part:
+                _check_images(part["features"])
+        super().__init__(data, problem, "cross-entropy")
+
+    def export(self, model: Vector, directory: Path) -> bool:
+        with self._network.replica(self._network.values(model), training=False) as replica:
+            # An adapter alone would not tell `from_pretrained` the size of the new head.
+            module = without_adapters(deepcopy(replica.module))
+        steps: _Preprocessing = module.comlad_preprocessing
+        names = list((self._encoding and self._encoding.classes) or ())
+        if (own := _timm_configuration(module)) is not None:
+            own |= {"input_size": (len(steps.mean), *(steps.size or ())), "label_names": names}
+            own |= {"crop_pct": 1.0, "crop_mode": "squash", "num_classes": self._classes}
+            for key in ("test_input_size", "test_crop_pct"):
+                own.pop(key, None)
+        if hasattr(module, "save_pretrained"):
+            module.config.id2label = dict(enumerate(names))
+            module.config.label2id = {name: code for code, name in enumerate(names)}
+            save_whole(module, directory)
+            if own is None:
+                (directory / _PROCESSOR).write_text(json.dumps(steps.to_json(), indent=2), "utf-8")
+        elif own is not None:
+            from timm.models import save_for_hf
+
+            save_for_hf(module, directory, {"label_names": names}, safe_serialization=True)
+        return directory.exists()
+
+    def _build(self) -> Any:
+        problem = self._problem
+        module = load_module(problem, "AutoModelForImageClassification", self._classes)
+        if is_reference(problem.model):
+            _fit_head(module, self._classes or 1)
+        module.comlad_preprocessing = _preprocessing(module, problem)
+        if problem.lora is None:
+            return module
+        head = head_parameters(module)
+        module = with_lora(module, problem.lora)
+        for parameter in head.values():
+            parameter.requires_grad_()
+        return module
+
+    def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
+        steps: _Preprocessing = module.comlad_preprocessing
+        if steps.moves_positions:
+            options["interpolate_pos_encoding"] = True
+        return super()._logits(module, steps(inputs), **options)
+
+
+def _check_images(images: Any) -> None:
+    if images.ndim not in (3, 4) or not images.size:
+        raise ConfigError(f"samples of shape {images.shape[1:]}: must be images")
+    if images.dtype != np.uint8 and not 0 <= images.min() <= images.max() <= 1:
+        raise ConfigError(
+            f"pixels from {images.min():g} to {images.max():g}: must be bytes (uint8) or numbers "
+            "from 0 to 1, which are then normalised for the model"
+        )
+
+
+def _fit_head(module: Any, classes: int) -> None:
+    """Give the model of a function a new head, unless it has one for so many classes."""
+    inner, dtype = getattr(module, "timm_model", module), next(module.parameters()).dtype
+    if hasattr(inner, "reset_classifier"):
+        if inner.num_classes != classes:
+            inner.reset_classifier(classes)
+            for parameter in head_parameters(module).values():
+                parameter.data = parameter.data.to(dtype)
+    elif hasattr(module, "config"):
+        head, before = head_parameters(module), module.config.num_labels
+        for name, part in list(module.named_modules()):
+            if f"{name}.weight" in head and getattr(part, "out_features", 0) == before != classes:
+                module.set_submodule(name, torch.nn.Linear(part.in_features, classes, dtype=dtype))
+
+
+def _timm_configuration(module: Any) -> dict[str, Any] | None:
+    """The `pretrained_cfg` of a model of timm, which transformers may have wrapped."""
+    return getattr(getattr(module, "config", module), "pretrained_cfg", None)
+
+
+def _preprocessing(module: Any, problem: Vision) -> _Preprocessing:
+    """The steps of the model's image processor; pixels stay from 0 to 1 if it has none."""
+    chosen = _pair(problem.image_size)
+    if own := _timm_configuration(module):
+        first = next((x for x in module.modules() if isinstance(x, torch.nn.Conv2d)), None)
+        if first is not None and first.in_channels == 1:  # in_chans=1 leaves three means
+            own |= {key: (float(np.mean(own[key])),) for key in ("mean", "std")}
+        mode = "bicubic" if own.get("interpolation") == "bicubic" else "bilinear"
+        size = chosen or tuple(own["input_size"][1:])
+        return _Preprocessing(size, tuple(own["mean"]), tuple(own["std"]), mode)
+    config, table = getattr(module, "config", None), _processor_table(module, problem)
+    mean, std = np.outer([0.0, 1.0], np.ones(getattr(config, "num_channels", 1)))
+    if table.get("do_normalize", bool(table)):
+        mean, std = mean + table["image_mean"], std * table["image_std"]
+    native = _pair(getattr(config, "image_size", None))
+    chosen = chosen or _pair(table.get("crop_size" if table.get("do_center_crop") else "size"))
+    can_move = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
+    return _Preprocessing(
+        chosen or native,
+        tuple(mean.tolist()),
+        tuple(std.tolist()),
+        "bicubic" if table.get("resample") == _RESAMPLE["bicubic"] else "bilinear",
+        can_move and chosen not in (None, native),
+    )
+
+
+def _processor_table(module: Any, problem: Vision) -> dict[str, Any]:
+    """The configuration of the image processor beside the model's files; empty without one."""
+    if not (source := getattr(module, "name_or_path", "")):
+        return {}
+    from transformers import ImageProcessingMixin
+
+    if Path(source).is_dir() and not Path(source, _PROCESSOR).exists():
+        return {}
+    table: dict[str, Any] = ImageProcessingMixin.get_image_processor_dict(source)[0]
+    is_plain = (
+        table.get("do_rescale", True)
+        and np.isclose(table.get("rescale_factor", 1 / 255), 1 / 255)
+        and not any(map(table.get, ("do_flip_channel_order", "rescale_offset", "include_top")))
+        and (not table.get("do_normalize", True) or {"image_mean", "image_std"} <= table.keys())
+    )
+    requirement = 'has an image processor with steps of its own: must be used with kind = "torch"'
+    require(bool(is_plain), "model", problem.model, requirement)
+    return table
+
+
+def _pair(size: Any) -> tuple[int, ...] | None:
+    """Height and width, from the forms that a size has in transformers."""
+    if isinstance(size, dict):
+        size = size.get("shortest_edge") or (size["height"], size["width"])
+    return (size, size) if isinstance(size, int) else size and tuple(size)

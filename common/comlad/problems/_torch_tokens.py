@@ -1,0 +1,156 @@
+"""The objective of a language model: sequences of tokens, with a label for each token."""
+
+import inspect
+from collections.abc import Mapping
+from copy import copy
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from numpy.typing import NDArray
+
+from comlad.config import invalid, is_reference, require
+from comlad.datasets import IGNORED, PADDING, Data
+from comlad.errors import ConfigError
+from comlad.problems._language_model import LanguageModel
+from comlad.problems._protocol import Vector
+from comlad.problems._torch_network import Forward
+from comlad.problems._torch_objective import TorchObjective
+from comlad.problems._transformers import load_module, load_tokenizer, save_adapter, with_lora
+
+# The tokens of the sequences on which a module is tried.
+_EXAMPLE_LENGTH = 4
+
+
+class _Traits(NamedTuple):
+    """The properties of a module that trials show.
+
+    Args:
+        ids: The number of token ids that it accepts.
+        shifts: Whether the label at position i is predicted at i − 1, and the first one never.
+        looks_ahead: Whether logits depend on later tokens.
+    """
+
+    ids: int
+    shifts: bool
+    looks_ahead: bool
+
+
+class TokenObjective(TorchObjective[LanguageModel]):
+    """f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k."""
+
+    evaluation_samples = 256
+
+    def __init__(self, data: Data, problem: LanguageModel) -> None:
+        super().__init__(data, problem)
+        ids, labels = self.features, self.labels
+        if not (ids.dtype == labels.dtype == np.int64 and labels.ndim == 2) or (
+            ids.shape != labels.shape
+        ):
+            raise ConfigError(f"ids {ids.shape}, labels {labels.shape}: must be int64, (m, length)")
+        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, problem.length)) % 2, (2, 1))
+        self._start(example, example, problem.length / example.shape[1])
+        self._traits: _Traits = self._network.traits
+        self._vocabulary = self._network.output_shape[-1]
+        for part in filter(None, (data.train, data.held_out)):
+            self._check_tokens(part["features"], part["labels"])
+
+    def with_flipped_labels(self) -> Self:
+        flipped, labels = copy(self), self.labels
+        flipped.labels = np.where(labels == IGNORED, IGNORED, self._vocabulary - 1 - labels)
+        return flipped
+
+    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
+        if not self.held_out:
+            return {"loss": self.loss(model)}
+        loss, means, _ = self._test(model)
+        with np.errstate(over="ignore"):
+            return {"perplexity": float(np.exp(means["loss"])), **means, "loss": loss}
+
+    def export(self, model: Vector, directory: Path) -> bool:
+        problem = self._problem
+        # The base of a function has no name by which an adapter could refer to it.
+        if problem.lora and not is_reference(problem.model):
+            with self._network.replica(self._network.values(model), training=False) as replica:
+                save_adapter(replica.module, problem, directory)
+        elif not super().export(model, directory):
+            return False
+        if (tokenizer := load_tokenizer(problem)) is not None:
+            tokenizer.save_pretrained(directory)
+        return True
+
+    def _build(self) -> Any:
+        problem = self._problem
+        module = load_module(problem, "AutoModelForCausalLM")
+        most = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
+        requirement = f"must be at most {most}, the positions of the model"
+        require(not 0 < most < problem.length, "length", problem.length, requirement)
+        if getattr(module, "loss_type", "") is None:  # transformers warns, and then takes this
+            module.loss_type = "ForCausalLM"
+        return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
+
+    def _forward(
+        self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
+    ) -> Forward:
+        longest = int((features != PADDING).sum(axis=1).max())
+        ids, targets = (torch.tensor(x[:, :longest], device=device) for x in (features, labels))
+        mask, ids = (ids != PADDING).long(), ids.clamp(min=0)
+        base = module.get_base_model() if hasattr(module, "get_base_model") else module
+        accepted = inspect.signature(base.forward).parameters
+        if "labels" in accepted:
+            options = {"use_cache": False} if "use_cache" in accepted else {}
+            outputs = module(input_ids=ids, attention_mask=mask, labels=targets, **options)
+            return Forward(outputs.logits, targets, lambda: outputs.loss)
+        logits, following = module(ids), F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
+        return Forward(
+            logits, targets, lambda: F.cross_entropy(logits.flatten(0, 1).float(), following)
+        )
+
+    def _check(self, module: Any, example: Forward) -> _Traits:
+        shape, name = tuple(getattr(example.outputs, "shape", ())), self._problem.model
+        ids = example.targets.numpy()
+        requirement = f"returned logits {shape} for ids {ids.shape}: must have a row for each id"
+        require(shape[:-1] == ids.shape, "model", name, requirement)
+        loss = example.loss()
+        valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
+        require(valid, "model", name, f"returned the loss {loss}: must be a scalar tensor")
+        other, first_only = ids.copy(), np.full_like(ids, IGNORED)
+        other[:, -1], first_only[:, 0] = 1 - ids[:, -1], 0
+        with torch.no_grad():
+            one, two = (self._forward(module, x, first_only, "cpu") for x in (ids, other))
+            # Not 0 in a mixture of experts, which rounds a token by what its expert has besides.
+            change = (one.outputs - two.outputs)[:, :-1].abs().max() / one.outputs.abs().max()
+            looks_ahead = bool(change > 64 * torch.finfo(one.outputs.dtype).eps)
+            shifts = not one.loss() > 0  # the mean loss of no token is NaN or 0
+        # In bfloat16 rounding hides the change, but attention layers of transformers tell.
+        looks_ahead |= {x.is_causal for x in module.modules() if hasattr(x, "is_causal")} == {False}
+        tables = [x.num_embeddings for x in module.modules() if hasattr(x, "num_embeddings")]
+        if hasattr(module, "get_input_embeddings"):
+            tables = [len(module.get_input_embeddings().weight)]
+        return _Traits(max(tables, default=shape[-1]), shifts, looks_ahead)
+
+    def _check_tokens(self, ids: NDArray[Any], labels: NDArray[Any]) -> None:
+        name, is_labelled = self._problem.model, labels != IGNORED
+        if not is_labelled[:, 1:].any(axis=1).all():
+            raise ConfigError("a sequence without labels: must have one after its first token")
+        for what, values, count in (
+            ("token id", ids[ids != PADDING], self._traits.ids),
+            ("label", labels[is_labelled], self._vocabulary),
+        ):
+            if (wrong := values[(values < 0) | (values >= count)]).size:
+                found = f"the data has the {what} {wrong[0]}"
+                raise invalid("model", name, f"{found}: must be from 0 to {count - 1}")
+        if (self._traits.looks_ahead or not self._traits.shifts) and (
+            (ids == labels)[is_labelled].all()
+        ):
+            raise invalid(
+                "model",
+                name,
+                "sees the tokens that it is to predict, and would learn to copy them: must "
+                "predict each token from those before it, or the data must have other labels",
+            )
+
+    def _terms(self, labels: NDArray[Any]) -> int:
+        return int((labels[:, int(self._traits.shifts) :] != IGNORED).sum())

@@ -1,0 +1,68 @@
+"""Sequences of tokens, from texts and from dictionaries of arrays."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from comlad.config import load_parts
+from comlad.datasets import read_tokens
+from comlad.errors import ConfigError
+
+
+def read(source: object) -> tuple[Any, Any]:
+    samples = read_tokens(str(source), 3, lambda text: list(map(int, text)))
+    return samples.features.tolist(), samples.labels.tolist()
+
+
+def test_cuts_a_text_and_pads_its_end(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("12345")
+
+    assert read(tmp_path / "a.txt") == ([[1, 2, 3], [4, 5, -1]], [[1, 2, 3], [4, 5, -100]])
+
+
+def test_moves_padding_to_the_right_and_drops_sequences_of_one_token(tmp_path: Path) -> None:
+    ids = np.array([[0, 0, 4, 5], [0, 0, 0, 6]], np.uint16)
+    np.savez(tmp_path / "a.npz", input_ids=ids, attention_mask=ids > 0, labels=ids)
+
+    assert read(tmp_path / "a.npz") == ([[4, 5, -1]], [[4, 5, -100]])
+
+
+def test_calls_a_function(tmp_path: Path) -> None:
+    code = "def pairs(): return {'input_ids': [[1, 2, 3]], 'labels': [[-100, -100, 3]]}"
+    (tmp_path / "prompts.py").write_text(code)
+
+    source = load_parts({"data": "prompts.py:pairs"}, tmp_path)["data"]
+
+    assert read(source) == ([[1, 2, 3]], [[-100, -100, 3]])
+
+
+@pytest.mark.parametrize(
+    ("arrays", "message"),
+    [
+        ({"label": [[1, 2]]}, "has input_ids, label: must have input_ids, and at most"),
+        ({"labels": [1]}, r"labels is int64 \(1,\): must be whole numbers"),
+        ({"labels": [[1, -100]]}, "must have a token to predict"),
+        ({"attention_mask": [[1, 2]]}, "must be 0 or 1"),
+        ({"input_ids": [[1, -1]]}, "must not be negative"),
+        ({"input_ids": [[1, 2, 3, 4]]}, r"4 tokens: must be at most \[problem\] length, 3"),
+    ],
+)
+def test_refuses_arrays(arrays: dict[str, Any], message: str, tmp_path: Path) -> None:
+    arrays = {"input_ids": [[1, 2]], **arrays}
+    np.savez(tmp_path / "a.npz", **arrays)
+
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path / "a.npz")
+
+
+@pytest.mark.parametrize(
+    ("name", "contents", "message"),
+    [("a.txt", b"", "is empty"), ("a.txt", b"\xff", "UTF-8"), ("a.csv", b"12", "is a table")],
+)
+def test_refuses_a_file(name: str, contents: bytes, message: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_bytes(contents)
+
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path / name)

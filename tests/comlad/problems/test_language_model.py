@@ -1,0 +1,275 @@
+"""Language models, compared with what transformers computes by itself."""
+
+import json
+import logging
+import math
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cluster import PATIENCE_S
+from parity import compare_engines, run_simulated
+from samples import fresh_rng
+
+from comlad.errors import ConfigError
+from comlad.experiment import prepare, read_experiment, with_device_data
+from comlad.problems import LanguageModel
+
+pytestmark = pytest.mark.torch
+
+FILE = Path(__file__).parents[2] / "tiny_models.py"
+TEXT = "the server sends a model, and the devices reply. " * 3  # 9 sequences and 3 tokens
+LORA = {"rank": 2}
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import tiny_models
+
+    monkeypatch.chdir(tmp_path)
+    tiny_models.save("gpt", tmp_path / "base")
+    Path("test.txt").write_text(TEXT)
+    for device in range(3):
+        Path(f"{device}.txt").write_text(TEXT[device:] * (device + 1))
+
+
+def prepared(tables: dict[str, Any] | None = None, **keys: Any) -> Any:
+    problem = {"model": "base", "data": "{device}.txt", "test": "test.txt", "length": 16}
+    experiment = {
+        "rounds": 3,
+        "devices": {"count": 3, "deadline_s": PATIENCE_S},
+        "problem": {"kind": "language-model", "device": "cpu"} | problem | keys,
+        "sampling": {"batch": 4},
+        "step": {"kind": "adam", "learning_rate": 0.02},
+    }
+    return prepare(read_experiment(experiment | (tables or {}), Path.cwd()))
+
+
+def initial_metrics(**keys: Any) -> Any:
+    objective = prepared(**keys).objective
+    return objective.evaluate(objective.initial(fresh_rng()))
+
+
+def perplexity_of(directory: str) -> float:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    model = AutoModelForCausalLM.from_pretrained(directory).requires_grad_(False)
+    ids = AutoTokenizer.from_pretrained(directory)(TEXT, return_tensors="pt").input_ids
+    parts = ids.split(16, dim=1)
+    total = sum(float(model(x, labels=x).loss) * (x.numel() - 1) for x in parts)
+    return math.exp(total / (ids.numel() - len(parts)))
+
+
+@pytest.mark.parametrize("micro_batch", [1, 3, 128])
+def test_perplexity_counts_each_token_once_and_no_padding(micro_batch: int) -> None:
+    metrics = initial_metrics(micro_batch=micro_batch)
+
+    assert metrics["perplexity"] == pytest.approx(perplexity_of("base"), rel=1e-5)
+
+
+@pytest.mark.parametrize("model", ["base", f"{FILE}:bigram"], ids=["transformers", "plain"])
+def test_gradient_is_that_of_the_loss(model: str) -> None:
+    one = {"devices": {"count": 1}}
+    objective = prepared(one, model=model, tokenizer="base", micro_batch=3).objective
+    x = objective.initial(fresh_rng())
+
+    (gradient,) = objective.gradients(x, np.array([0]))
+
+    slope = (objective.loss(x + 0.01 * gradient) - objective.loss(x - 0.01 * gradient)) / 0.02
+    assert slope == pytest.approx(gradient @ gradient, rel=5e-3)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{}, {"lora": LORA}, {"lora": LORA, "model": f"{FILE}:gpt", "tokenizer": "base"}],
+    ids=["whole", "adapter", "merged"],
+)
+def test_result_loads_with_the_same_perplexity(keys: dict[str, Any]) -> None:
+    summary = run_simulated(prepared(**keys), Path("out"))
+
+    perplexity = summary["metrics"]["perplexity"]
+    assert perplexity < 0.97 * initial_metrics(**keys)["perplexity"]
+    assert perplexity == pytest.approx(perplexity_of("out/fine-tuned"), rel=1e-5)
+    (weights,) = Path("out").rglob("*.safetensors")
+    assert weights.name.startswith("adapter") == (keys == {"lora": LORA})
+
+
+@pytest.mark.parametrize("data", ["devices", "2.txt"])
+def test_loopback_gives_the_results_of_the_simulation(data: str, tmp_path: Path) -> None:
+    tables = {
+        "devices": {"count": 3, "byzantine": 1, "deadline_s": PATIENCE_S},
+        "attack": {"kind": "label-flip"},
+        "aggregator": {"kind": "median"},
+        "evaluation": {"samples": 6},
+    }
+    run = prepared(tables, data=data, lora=LORA, dropout=True, metric=f"{FILE}:next_token")
+    if data == "devices":
+        run = with_device_data(run, "{device}.txt")
+
+    summary = compare_engines(run, tmp_path, 1)
+
+    assert run.objective.draws_randomly
+    assert summary["metrics"].keys() == {"perplexity", "next_token"}
+
+
+def test_flipped_labels_leave_padding_out() -> None:
+    objective = prepared().objective
+
+    sums = objective.with_flipped_labels().labels + objective.labels
+
+    assert set(sums.flat) == {99, -200}
+
+
+def test_all_threads_and_objectives_share_a_base_in_bfloat16() -> None:
+    import tiny_models
+
+    tiny_models.save("gpt", Path("base"), "bfloat16")
+    run = prepared({"evaluation": {"samples": 2}}, lora=LORA)
+    values = run.objective._network.values(run.objective.initial(fresh_rng()))
+
+    with run.objective._network.replica(values, training=True) as one:
+        with run.evaluated._network.replica(values, training=True) as two:
+            pairs = list(zip(one.module.parameters(), two.module.parameters(), strict=True))
+
+    assert {(a.requires_grad, a is b, a.element_size()) for a, b in pairs} == {
+        (False, True, 2),
+        (True, False, 4),
+    }
+    assert not run.objective.draws_randomly
+
+
+def test_trains_and_saves_all_parameters_in_bfloat16() -> None:
+    summary = run_simulated(prepared(dtype="bfloat16", all_cores=True), Path("out"))
+
+    assert json.loads(Path("out/fine-tuned/config.json").read_text())["dtype"] == "bfloat16"
+    perplexity = summary["metrics"]["perplexity"]
+    assert perplexity == pytest.approx(perplexity_of("out/fine-tuned"), rel=1e-2)
+    assert perplexity < 0.7 * perplexity_of("base")
+
+
+def test_large_model_is_evaluated_in_small_batches_with_progress(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for limit in ("_MAX_ACTIVATIONS", "_LOG_EVERY"):
+        monkeypatch.setattr(f"comlad.problems._torch_objective.{limit}", 16 * 1200)
+
+    with caplog.at_level(logging.INFO, "comlad"):
+        initial_metrics()
+
+    assert "evaluated 2 of 10 samples" in caplog.text
+
+
+def test_masked_model_has_its_own_loss_with_the_first_label() -> None:
+    import torch
+    from transformers import AutoModelForMaskedLM
+
+    ids, labels = fresh_rng().integers(100, size=(2, 6, 5))
+    labels[:3, :3] = -100
+    np.savez("masked.npz", input_ids=ids, labels=labels)
+    run = prepared(model=f"{FILE}:bert", data="masked.npz", test="masked.npz", micro_batch=2)
+
+    summary = run_simulated(run, Path("out"))
+
+    model = AutoModelForMaskedLM.from_pretrained("out/fine-tuned").requires_grad_(False)
+    loss = model(torch.tensor(ids), labels=torch.tensor(labels)).loss
+    assert summary["metrics"]["perplexity"] == pytest.approx(math.exp(loss), rel=1e-5)
+
+
+def test_model_inside_a_module_of_ones_own_is_saved_for_transformers() -> None:
+    from transformers import AutoModelForCausalLM
+
+    np.savez("codes.npz", features=np.arange(60).reshape(20, 3), labels=np.arange(20) % 2)
+    problem = {"kind": "torch", "model": f"{FILE}:wrapped_gpt", "data": "codes.npz"}
+
+    run_simulated(prepared({"problem": problem}), Path("out"))
+
+    first = next(AutoModelForCausalLM.from_pretrained("out/fine-tuned").parameters()).detach()
+    assert first.flatten().tolist() == np.load("out/model.npy")[: first.numel()].tolist()
+    assert not Path("out/model.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"length": 129}, "length = 129: must be at most 128"),
+        ({"lora": {"rank": 0}}, "lora rank = 0: must be from 1"),
+        ({"lora": {"targets": ["c_attn", "query"]}}, r"\['query'\]: must be layers, such as c_"),
+        ({"model": "./none"}, "must be a directory that exists"),
+        ({"model": f"{FILE}:gpt"}, "needs the key tokenizer"),
+        ({"model": f"{FILE}:bert", "tokenizer": "base"}, "would learn to copy"),
+        ({"test": "large.npz"}, "the data has the token id 100: must be from 0 to 99"),
+        ({"classes": 2}, "unknown key 'classes'"),
+    ],
+)
+def test_refuses(keys: dict[str, Any], message: str) -> None:
+    np.savez("large.npz", input_ids=[[1, 100]])
+
+    with pytest.raises(ConfigError, match=message):
+        prepared(**keys)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_refuses_an_encoder_that_transformers_loads_as_a_causal_model(dtype: str) -> None:
+    import tiny_models
+
+    with pytest.raises(ConfigError, match="would learn to copy"):
+        prepared(model=tiny_models.save("bert", Path("encoder"), dtype))
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"n_layer": 2}, "lacks the weights transformer.h.1"),
+        ({"n_positions": 64}, "lacks the weights transformer.wpe"),
+        ({"attn_implementation": "some/kernel"}, "has attn_implementation in config.json"),
+        ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "custom code"),
+    ],
+)
+def test_refuses_random_weights_and_code(change: dict[str, Any], message: str) -> None:
+    config = Path("base/config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | change))
+
+    with pytest.raises(ConfigError, match=message):
+        prepared()
+
+
+def test_refuses_pickles() -> None:
+    Path("base/model.safetensors").rename("base/pytorch_model.bin")
+
+    with pytest.raises(ConfigError, match=r"must have model\.safetensors"):
+        prepared()
+
+
+def test_does_not_replace_its_own_base() -> None:
+    shutil.copytree("base", "out/fine-tuned")
+
+    with pytest.raises(ConfigError, match=r"has the model of \[problem\]"):
+        run_simulated(prepared(model="out/fine-tuned"), Path("out"))
+
+
+class TestOnDevice:
+    @pytest.mark.parametrize("file", ["model.safetensors", "tokenizer.json", "config.json"])
+    def test_refuses_other_files_than_the_servers(self, file: str) -> None:
+        shutil.copytree("base", "host/base")
+        problem = LanguageModel(model="./base").pinned().announced().on_device([Path("host")])
+        problem.read_source("0.txt")
+
+        with Path("host/base", file).open("ab") as changed:
+            changed.write(b" ")
+
+        with pytest.raises(ConfigError, match="same model and tokenizer on all hosts"):
+            problem.read_source("0.txt")
+
+    @pytest.mark.parametrize("path", ["{}/base", "./base", "../base", "./..", "."])
+    def test_loads_no_directory_outside_those_of_code(self, path: str) -> None:
+        Path("code").mkdir()
+        problem = LanguageModel(model=path.format(Path.cwd()), sha256="0")
+
+        with pytest.raises(ConfigError, match="--code: must be a directory with a copy"):
+            problem.on_device([Path("code")])
+
+    def test_loads_no_model_of_which_the_server_has_no_digest(self) -> None:
+        with pytest.raises(ConfigError, match="must come with its sha256"):
+            LanguageModel(model="hospital/private").on_device([])
