@@ -8,12 +8,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from bench.byzfl import Training, load_byzfl
+from bench.cluster import round_seconds
 from bench.page import Topic
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -92,15 +92,9 @@ def _time_in_process(prepared: Prepared, others: dict[str, _Function]) -> dict[s
 
 def _time_processes(prepared: Prepared) -> float:
     """Seconds of a round with a process for each device."""
-    ends: list[float] = []
-
-    def watch(event: dict[str, Any]) -> None:
-        if event["event"] == "round":
-            ends.append(time.perf_counter())
-
     with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(run_processes(prepared, Path(directory), watch=watch))
-    return median(end - start for start, end in pairwise(ends[_WARM_UP:]))
+        asyncio.run(run_processes(prepared, Path(directory)))
+        return median(round_seconds(Path(directory))[_WARM_UP:])
 
 
 def _plain_loops(batches: list[tuple[Any, Any]]) -> dict[str, _Function]:

@@ -1,15 +1,49 @@
 """Join the chunks of large messages: of rounds at a device, of replies at the server."""
 
 from collections import Counter
+from typing import NamedTuple
 
+from google.protobuf.message import DecodeError
+
+from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._pieces import split_field
 
 # Limits the work that a malicious peer can cause with short chunks.
 MIN_CHUNK_BYTES = 2**14
+# A shorter one takes less time to copy than to find.
+_VIEWED_BYTES = 2**17
 
 _Stream = tuple[int, ...]
+
+
+class ChunkView(NamedTuple):
+    """The fields of a Chunk, with a view of its data, which protobuf would copy twice."""
+
+    plan_id: int
+    offset: int
+    data: memoryview
+    last: bool
+
+
+Chunk = pb.Chunk | ChunkView
+
+
+def view_chunk(message: Buffer, field: int) -> ChunkView | None:
+    """The Chunk that is this field of a long message, and its only one; else None."""
+    if len(message) < _VIEWED_BYTES or message[0] >> 3 != field:
+        return None
+    try:
+        _, (body,) = split_field(memoryview(message), field, 1)
+        rest, (data,) = split_field(body, pb.Chunk.DATA_FIELD_NUMBER, 4)
+        chunk = pb.Chunk.FromString(rest)
+    except (ValueError, DecodeError):
+        return None
+    if len(rest) > len(data):  # unknown fields, which must count towards a flood
+        return None
+    return ChunkView(chunk.plan_id, chunk.offset, data, chunk.last)
 
 
 class Assembly:
@@ -27,7 +61,7 @@ class Assembly:
         self._max_bytes = max_bytes
         self._data, self._size = reserve(max_bytes + 8)[-aligned % 8 :], 0
 
-    def add(self, chunk: pb.Chunk) -> memoryview | None:
+    def add(self, chunk: Chunk) -> memoryview | None:
         """Add the next chunk; returns the message after the last one.
 
         Raises:
@@ -63,7 +97,7 @@ class Download:
         self._max_bytes, self._aligned = max_bytes, aligned
         self._assembly: Assembly | None = None
 
-    def add(self, chunk: pb.Chunk) -> memoryview | None:
+    def add(self, chunk: Chunk) -> memoryview | None:
         """Add the next chunk; returns the message after the last one.
 
         The first chunk of another message replaces an incomplete one, which the server broke off.
@@ -98,7 +132,7 @@ class Uploads:
         self._assemblies: dict[_Stream, Assembly] = {}
         self._failed: set[_Stream] = set()
 
-    def add(self, stream: _Stream, chunk: pb.Chunk, max_bytes: int) -> memoryview | None:
+    def add(self, stream: _Stream, chunk: Chunk, max_bytes: int) -> memoryview | None:
         """Add a stream's next chunk; returns the message after the last one.
 
         The chunks after a rejected one are dropped without an error: a device that is late, or
@@ -116,7 +150,8 @@ class Uploads:
         is_stray = chunk.plan_id != self._plan_id
         if chunk.offset and (is_stray or stream in self._failed):
             # Empty chunks count, too, or a flood of them would never end.
-            self.dropped_bytes[stream] += max(chunk.ByteSize(), MIN_CHUNK_BYTES)
+            size = chunk.ByteSize() if isinstance(chunk, pb.Chunk) else len(chunk.data)
+            self.dropped_bytes[stream] += max(size, MIN_CHUNK_BYTES)
             return None
         if is_stray:
             raise StrayError(

@@ -14,7 +14,7 @@ from comlad.errors import MessageError, Status, describe_exception
 from comlad.rounds import Replies
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import StrayError, Uploads
+from comlad.wire._chunks import Chunk, StrayError, Uploads, view_chunk
 from comlad.wire._control import encode_rejection, parse_request
 from comlad.wire._pieces import split_message, total_size
 from comlad.wire._uplink import encode_reply, part_size, plan_bound, view_reply
@@ -78,22 +78,19 @@ class Inbox:
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
         bound = plan_bound(self.replies, stream)
-        is_long = _LONG_BYTES * len(stream) <= len(data) <= bound
-        # A view keeps its whole message in memory, which a stream may cause once in a round.
-        may_view = is_long and not self.replies.any_replied(stream)
-        if may_view and (viewed := view_reply(data, len(stream))) is not None:
-            pairs = zip(viewed[0].parts, viewed[1], strict=True)
-            return viewed[0], [(part.slot, values, part.indices) for part, values in pairs]
+        if _LONG_BYTES <= len(data) <= bound:
+            if not is_joined and (chunk := view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)):
+                return self._join(stream, chunk, bound)
+            # A view keeps its whole message in memory, which a stream may cause once in a round.
+            may_view = len(data) >= _LONG_BYTES * len(stream) and not self.replies.any_replied(
+                stream
+            )
+            if may_view and (viewed := view_reply(data, len(stream))) is not None:
+                pairs = zip(viewed[0].parts, viewed[1], strict=True)
+                return viewed[0], [(part.slot, values, part.indices) for part, values in pairs]
         request = parse_request(data, bound)
         if request.HasField("chunk") and not is_joined:
-            chunk = request.chunk
-            is_first = chunk.plan_id == self._plan.plan_id and not chunk.offset
-            if is_first and self.replies.all_replied(stream):  # before it takes memory
-                self._uploads.fail(stream)
-                raise self.replies.not_expected(stream[0])
-            if (whole := self._uploads.add(stream, chunk, bound)) is None:
-                return None
-            return self._parse(stream, whole, is_joined=True)
+            return self._join(stream, request.chunk, bound)
         if not request.HasField("reply"):
             raise MessageError("a message after Ready: must be a Reply")
         if (count := len(request.reply.parts)) > _max_rejections(stream):
@@ -103,6 +100,14 @@ class Inbox:
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
         reply = request.reply
         return reply, [(part.slot, part.values, part.indices) for part in reply.parts]
+
+    def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
+        is_first = chunk.plan_id == self._plan.plan_id and not chunk.offset
+        if is_first and self.replies.all_replied(stream):  # before it takes memory
+            self._uploads.fail(stream)
+            raise self.replies.not_expected(stream[0])
+        whole = self._uploads.add(stream, chunk, bound)
+        return None if whole is None else self._parse(stream, whole, is_joined=True)
 
     def _check_plan(self, reply: pb.Reply) -> None:
         plan = self._plan

@@ -14,7 +14,7 @@ from comlad.estimators import keeps_device_state
 from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
-from comlad.wire._chunks import Download
+from comlad.wire._chunks import Chunk, Download, view_chunk
 from comlad.wire._control import parse_response
 from comlad.wire._model_copy import ModelCopy
 from comlad.wire._pieces import field_head
@@ -27,6 +27,7 @@ _Model = NDArray[Any]
 # The types in which models are sent.
 _TYPES: dict[str, np.dtype[Any]] = {f"float{8 * size}": np.dtype(f"<f{size}") for size in (8, 4, 2)}
 _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
+_CHUNK_FIELD = pb.TrainResponse.CHUNK_FIELD_NUMBER
 # Larger than the tag and length of a Round.
 _HEAD_BYTES = 12
 
@@ -76,8 +77,9 @@ class RoundDecoder:
             MessageError: It is malformed, does not fit the experiment, or changes another model
                 than that of the round before.
         """
-        message, model = self._parse(data)
-        if isinstance(message, pb.Chunk):
+        chunk = view_chunk(data, _CHUNK_FIELD)
+        message, model = self._parse(data) if chunk is None else (chunk, None)
+        if isinstance(message, Chunk):
             if (whole := self._download.add(message)) is None:
                 return None
             message, model = self._parse(whole)
