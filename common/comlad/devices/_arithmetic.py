@@ -19,7 +19,8 @@ from threadpoolctl import threadpool_info
 
 from comlad.coding import Coding, possible_subsets
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
-from comlad.problems import Arrays, FiniteSumObjective, Objective, Problem
+from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
+from comlad.registry import has_shortcut
 from comlad.rng import keyed_numbers
 from comlad.steps import Optimizer
 
@@ -29,6 +30,8 @@ logger = logging.getLogger(__name__)
 _SAMPLES = 16
 # Coordinates; the rest after whole SIMD registers is computed by other code.
 _STEPPED = 1023
+# To save memory, a longer model repeats its numbers, and a part of its gradient does if possible.
+_LONG = 2**19 - 1
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
 
 
@@ -93,11 +96,14 @@ class ArithmeticProbe:
             samples = _made_up(evaluation_data(problem, encoding, {}, 1).train)
             objective = self.problem.objective(evaluation_data(problem, encoding, samples, 1))
         # Not x_0, which is often 0, so that products with it are exact on every host.
-        model = _fixed_numbers(objective.dimension)
+        model = _fixed_numbers(min(objective.dimension, _LONG))
         model -= 0.5
         model /= math.sqrt(objective.dimension)
-        rounded = model.astype(objective.dtype, copy=False)
+        rounded = np.resize(model.astype(objective.dtype, copy=False), objective.dimension)
         if self.batch is None:
+            if len(rounded) > _LONG and has_shortcut(type(objective), "gradients", "gradients_at"):
+                partial = cast("PartialObjective", objective)
+                return partial.gradients_at(rounded, subsets, np.arange(_STEPPED))
             return objective.gradients(rounded, subsets)
         sampled = cast("FiniteSumObjective", objective)
         first = np.arange(min(self.batch, sampled.sizes[subset]))

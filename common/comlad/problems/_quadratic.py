@@ -108,13 +108,16 @@ class QuadraticObjective(Objective):
         coordinates: NDArray[np.intp] | None,
     ) -> NDArray[np.float64]:
         """The gradients at these coordinates; None: at all."""
-        if self._offsets is None:
-            self._offsets = self._generate_offsets()
+        if (known := self._offsets) is None:
+            if coordinates is not None and coordinates.max(initial=0) < _BLOCK < len(model):
+                known = self._generate_offsets(_BLOCK)  # all that a server's fingerprint needs
+            else:
+                known = self._offsets = self._generate_offsets(self.dimension)
         result = np.empty((len(subsets), len(model if coordinates is None else coordinates)))
         angles = [2 * math.pi * subset / self._subsets for subset in subsets.tolist()]
         for block in _blocks(result.shape[1]):
             own = block if coordinates is None else coordinates[block]
-            cosines, sines = (offsets[own] for offsets in self._offsets)
+            cosines, sines = (offsets[own] for offsets in known)
             distances = model[own] - self._mean[own]
             curvatures = None if self._curvatures is None else self._curvatures[own]
             for row, angle in zip(result, angles, strict=True):
@@ -138,9 +141,9 @@ class QuadraticObjective(Objective):
             total += float(squares.sum())
         return self._subsets / 2 * total
 
-    def _generate_offsets(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """σ √2 cos φ_q and σ √2 sin φ_q."""
-        phases = self._generator(1).random(self.dimension)
+    def _generate_offsets(self, count: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """σ √2 cos φ_q and σ √2 sin φ_q of the first coordinates."""
+        phases = self._generator(1).random(count)
         phases *= 2 * math.pi
         sines = np.sin(phases)
         cosines = np.cos(phases, out=phases)
