@@ -90,7 +90,7 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
     "unknown compressor": (
         {"compressor": {"kind": "zip"}},
         "[compressor] unknown compressor 'zip': ",
-        "one of identity, natural, qsgd, random-sparsification",
+        "one of chunk-quantization, identity, natural, qsgd, random-sparsification",
     ),
     "unknown aggregator": (
         {"aggregator": {"kind": "trimed-mean"}},
