@@ -19,6 +19,7 @@ from pathlib import Path
 
 from bench import (
     aggregators,
+    audits,
     fine_tuning,
     hostile,
     joining,
@@ -41,6 +42,7 @@ _TOPICS: dict[str, Callable[..., Topic]] = {
     "networks": networks.measure,
     "fine-tuning": fine_tuning.measure,
     "aggregators": aggregators.measure,
+    "audits": audits.measure,
     "hostile": hostile.measure,
     "joining": joining.measure,
     "privacy": privacy.measure,

@@ -1,10 +1,10 @@
 """The time of runs with and without audits, and the rounds until all Byzantine devices are out.
 
-python -m bench.audits [digits] [cnn] [rounds]    # default: digits and cnn
+python -m bench.audits [digits | cnn | rounds]    # default: digits and cnn
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -13,11 +13,12 @@ from typing import Any
 import numpy as np
 from numpy.random import Generator
 
+from bench.page import Cell, Topic
 from comlad.audit import Draw, expected_rounds
 from comlad.experiment import Audit, prepare, read_experiment
 from comlad_deploy.run import Engine, run_prepared
 
-__all__ = ["rounds_until_all_are_out"]
+__all__ = ["measure", "rounds_until_all_are_out"]
 
 # Nobody attacks: a run is faster once devices are out. Both sides have the same rule and tasks.
 _COMMON: dict[str, Any] = {
@@ -49,10 +50,20 @@ _SETTINGS: dict[str, tuple[dict[str, Any], int, int]] = {
     ),
 }
 _TRIALS = 400
+_TEXT = """\
+Milliseconds a round without and with [audits](audits.md), one a round and those at the end: softmax
+regression on the digits with 10 devices and 400 rounds, and a CNN with 13 devices and 60 rounds."""
 
 
-def time_ratios(name: str) -> Iterator[str]:
-    """A line for each engine, from runs with and without audits in turns."""
+def measure(quick: bool, names: Sequence[str] = ()) -> Topic:
+    """Measure some settings; by default both, or only the digits if it is to be quick."""
+    names = names or (["digits"] if quick else list(_SETTINGS))
+    rows = [row for name in names for row in _time_ratios(name)]
+    return Topic("Audits", _TEXT, ("", "without, ms", "with, ms", "ratio", "its range"), rows)
+
+
+def _time_ratios(name: str) -> Iterator[tuple[Cell, ...]]:
+    """A row for each engine, from runs with and without audits in turns."""
     tables, per_process, pairs = _SETTINGS[name]
     sides = [
         prepare(read_experiment(_COMMON | tables | more))
@@ -70,10 +81,8 @@ def time_ratios(name: str) -> Iterator[str]:
                 seconds[pair, side] = summary["wall_seconds"]
         without, audited = 1000 * np.median(seconds, axis=0) / tables["rounds"]
         ratios = seconds[:, 1] / seconds[:, 0]
-        yield (
-            f"{name}, {engine}: {without:.3g} ms a round, {audited:.3g} with audits; "
-            f"ratio {median(ratios):.2f} ({ratios.min():.2f} to {ratios.max():.2f})"
-        )
+        spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
+        yield f"{name}, {engine}", without, audited, median(ratios), spread
 
 
 def rounds_until_all_are_out(
@@ -118,6 +127,7 @@ def rounds_table() -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    for topic in sys.argv[1:] or _SETTINGS:
-        for line in rounds_table() if topic == "rounds" else time_ratios(topic):
-            print(line, flush=True)
+    if sys.argv[1:] == ["rounds"]:
+        print(*rounds_table(), sep="\n")
+    else:
+        print(measure(quick=False, names=sys.argv[1:]))
