@@ -92,7 +92,7 @@ def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) 
     browser.open(write_page(run.directory).as_uri())
 
     assert browser.texts("#audits") == [
-        "1 audit, 1 device out. Device 1 was caught in round 3: its reply is all zeros."
+        "1 audit, 1 device out.\nDevice 1 was caught in round 3: its reply is all zeros."
     ]
 
 

@@ -76,7 +76,7 @@ function describeUnlike(devices) {
 function describeAudits({ audited, devices }) {
   const out = devices.filter(({ caught }) => caught);
   const sentences = out.slice(0, 5).map(({ device, caught }) => `Device ${device} was ${caught}.`);
-  return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} out.`, ...sentences].join(' ');
+  return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} out.`, ...sentences].join('\n');
 }
 
 /** The promise of a run with noise. */
