@@ -21,6 +21,7 @@ from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Command, Experiment, Prepared, code_directories, process_groups
 from comlad.runs import made_no_step
 from comlad_deploy.networks import Network
+from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
 from comlad_server.side_process import process_environment
 
@@ -128,12 +129,13 @@ class _Cluster:
         self._devices: list[_Process] = []
         self._exits: list[asyncio.Task[str | None]] = []
         self._has_begun = False
-        self._caught: set[int] = set()  # devices that audits have excluded
+        self._directory: Path  # the run's
 
     async def start_server(
         self, experiment: Path, directory: Path, server_options: Sequence[str]
     ) -> dict[str, Any]:
         """Start the server on a free port; returns its first event, with its address."""
+        self._directory = directory
         command = server_command(experiment, directory, server_options)
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
@@ -219,8 +221,6 @@ class _Cluster:
                     count = 1 + len(others)
                     logger.warning("still waiting for %d devices, the first is %d", count, first)
                     continue
-                case {"event": "caught", "device": device, "out": True}:
-                    self._caught.add(device)
                 case {"event": "started"}:
                     self._has_begun = True
                 case {"event": "resumed", "round": round}:
@@ -236,12 +236,13 @@ class _Cluster:
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
         reason = await _failure(device.name, process)
-        # The server's event may not have been read yet.
-        if self._caught.issuperset(device.ids) or "excluded by an audit" in (reason or ""):
+        if reason is None and self._has_begun:
             return None
-        if reason is None and not self._has_begun:
-            return f"{device.name} exited before the run began"
-        return reason
+        # The server writes a finding before it ends the stream; its event may not be read yet.
+        out = {finding.device for finding in read_findings(self._directory) if finding.out}
+        if out.issuperset(device.ids):
+            return None
+        return reason or f"{device.name} exited before the run began"
 
 
 async def _failure(name: str, process: _Process) -> str | None:
