@@ -54,6 +54,7 @@ COMPRESSOR_TABLES: list[Any] = [
 _BASE = {
     "devices": {"count": 10},
     "problem": {"kind": "softmax-regression"},
+    "coding": {"tasks": "redrawn"},
     "sampling": {"batch": 16},
     "step": {"learning_rate": 0.1},
     "audit": {"per_round": 10},
@@ -170,5 +171,7 @@ if __name__ == "__main__":
         for each in _experiments(options.rounds, options.suite, options.emit):
             _emit(each)
     else:
-        print(dict(audit_unlike_host(options.rounds, suite=options.suite, python=options.python)))
+        found = audit_unlike_host(options.rounds, suite=options.suite, python=options.python)
+        print(dict(found))
     print("devices:" if options.emit else "server:", describe_build(), file=sys.stderr)
+    sys.exit(not options.emit and found["accused"] > 0)

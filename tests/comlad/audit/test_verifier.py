@@ -1,6 +1,8 @@
 """The verdict on one reply: no honest device is accused, and commitments bind."""
 
+import os
 import platform
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,10 +15,10 @@ from samples import fresh_rng, small
 from comlad.audit import Case, SentReply, Verifier, unlike_host_risk
 from comlad.audit._commitments import state_digest
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, needs_commitments
+from comlad.experiment import Prepared
 from comlad.session import Session, Simulation
 
+PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 on_x86 = pytest.mark.skipif(
     platform.machine() != "x86_64",
     reason="NOT TESTED: other CPU types are simulated on x86-64 only",
@@ -48,7 +50,9 @@ def with_vector(case: Case, vector: Any) -> Case:
     [(13, 10, 10**3), pytest.param(130, 1, 10**5, marks=pytest.mark.long)],
 )
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
-    counts = audit_unlike_host(rounds, every=every)
+    python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
+
+    counts = audit_unlike_host(rounds, every=every, python=python)
 
     assert counts["replies"] >= replies
     assert counts["unequal"] > replies / 5
@@ -123,18 +127,26 @@ def test_binds_a_device_to_its_states() -> None:
     assert "another estimator state" in verify(replace(case, before=false), 0).reason
 
 
-@pytest.mark.parametrize(
-    "kind", [kind for kind, made in ESTIMATORS.builtin.items() if needs_commitments(made())]
-)
+@pytest.mark.parametrize("kind", [*PRIVATE_STATES, "all", "turns", "top-k"])
 @pytest.mark.parametrize("compressor", [None, {"kind": "qsgd", "levels": 255}])
 def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
     """In a round without an audit, a device can commit to any state."""
-    case = second_reply(prepared := honest(estimator={"kind": kind}, compressor=compressor))
-    other = second_reply(honest(estimator={"kind": kind}, compressor=compressor, seed=99)).sent
+    tables: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": compressor}
+    if kind in ("all", "turns", "top-k"):
+        tables = {
+            "local": {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2},
+            "exchange": {"coordinates": kind},
+            "step": None,
+            "estimator": None,
+        }
+    case = second_reply(prepared := honest(**tables))
+    other = second_reply(honest(**tables, seed=99)).sent
     own = dict(case.before or {})
     states = [{}, *({key: own[key] for key in own if key != name} for name in own)]
-    for size in (1e25, 1.7e308):
-        states += [own | {name: np.full(6, size)} for name in (*own, "unused")]
+    for size in (-1.0, -0.5, 1e25, -1e25, 1.7e308):
+        states += [
+            own | {name: np.full(len(own.get(name, range(6))), size)} for name in (*own, "unused")
+        ]
 
     for state in states:
         sent = other._replace(before=state_digest(state))
