@@ -17,6 +17,7 @@ import pytest
 from cluster import PATIENCE_S, summary_in
 from uvloop import new_event_loop
 
+from comlad.config import Identity, read_keys
 from comlad.devices import Secrets
 from comlad.errors import RoundError
 from comlad.experiment import (
@@ -130,6 +131,8 @@ class LoopbackServer:
         experiment = self._prepared.experiment
         code = tuple(code_directories(experiment))
         data = self._prepared.device_source or None
+        if keys is not None and group:
+            keys = read_keys(keys, Identity.of_devices(group)).directory
         client = Client(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )

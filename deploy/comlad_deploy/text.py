@@ -137,7 +137,7 @@ def _describe_audits(summary: Mapping[str, Any]) -> list[str]:
     if audit["state_bytes"]:
         text += f", for which devices sent {readable_bytes(audit['state_bytes'])} of their states"
     if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
-        text += f"; {added} more rounds after a late catch"
+        text += f"; {added} more rounds after a failed audit near the end"
     sentences = [f"            {printable(Finding(**each).sentence)}" for each in audit["caught"]]
     return [text, *sentences] if sentences else [f"{text}; none was wrong"]
 

@@ -3,19 +3,29 @@
 import json
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from hashlib import file_digest, sha256
 from pathlib import Path
 from random import SystemRandom
 
+import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.audit import RoundAudit, Verifier
+from comlad.audit import AuditedReplies, Case, KeptReplies, RoundAudit, Verifier
 from comlad.config import error_context, require
 from comlad.devices import array_digest
 from comlad.errors import ComladError, ConfigError, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start
-from comlad.runs import Attendance, RunReader, model_sha256, printable, reading
+from comlad.rounds import ServerState, plan_round
+from comlad.runs import Attendance, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Session, Simulation
-from comlad_server.audit_files import chained, read_case, read_findings, read_replies, unchained
+from comlad_server.audit_files import (
+    AUDITS,
+    chained,
+    read_case,
+    read_findings,
+    read_replies,
+    unchained,
+)
 
 __all__ = ["VerificationError", "verify"]
 
@@ -41,13 +51,13 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     summary = run.ended()
     with reading(directory / "summary.json"):
         same = {
-            "rounds.jsonl": summary["audit"]["caught"] == run.totals.findings,
+            "rounds.jsonl": _has_totals(run),
             "experiment.toml": summary["experiment"] == json.loads(json.dumps(run.experiment)),
             "model.npy": summary["model_sha256"] == model_sha256(read_start(str(directory))),
         }
     for name, is_same in same.items():
         _require(is_same, f"{directory / name}: does not agree with summary.json")
-    yield f"record: {len(attendance):,} rounds, unchanged; chain {chain}"
+    yield f"record: {len(attendance):,} rounds, unchanged; digest {_digest(directory, chain)}"
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
@@ -68,6 +78,35 @@ def _check_chain(file: Path) -> str:
     return link.decode()
 
 
+def _has_totals(run: RunReader) -> bool:
+    """Check the findings, metrics and counts of the summary against the sums of the rounds."""
+    summary, totals = run.ended(), run.totals
+    if summary["rounds"] > totals.rounds:  # it was stopped, and could not write its last line
+        return bool(summary["audit"]["caught"] == totals.findings)
+    expected = metrics_to_json(totals.metrics) | {
+        "rounds": totals.rounds,
+        "accepted": sum(totals.replies["accepted"]),
+        "audit": {
+            "replies": totals.audited,
+            "state_bytes": totals.state_bytes,
+            "caught": totals.findings,
+        },
+    }
+    found = summary | {"loss": summary["loss"]["final"]}
+    return all(found[key] == value for key, value in expected.items())
+
+
+def _digest(directory: Path, chain: str) -> str:
+    """One SHA-256 of the record, the summary with the experiment, the model and the evidence."""
+    digest = sha256(chain.encode())
+    names = "summary.json", "model.npy", "model.json", "model.safetensors"
+    for pattern in (*names, f"{AUDITS}/*/finding.json"):
+        for path in sorted(directory.glob(pattern)):
+            with reading(path), path.open("rb") as file:
+                digest.update(file_digest(file, "sha256").digest())
+    return digest.hexdigest()
+
+
 def _check_findings(
     directory: Path, prepared: Prepared, attendance: Sequence[Attendance]
 ) -> Iterator[str]:
@@ -77,6 +116,7 @@ def _check_findings(
         for finding in audit.findings:
             sentence = printable(finding.sentence)
             _require(finding in written, f"{directory}: has no evidence that {sentence}")
+            written.remove(finding)
             if finding.kind != "wrong":
                 yield f"the server's word only: {sentence}"
                 continue
@@ -86,9 +126,30 @@ def _check_findings(
                 found = array_digest(case.assignment.model).hex(), case.sent.digest()
                 recorded = audit.model_sha256, audit.replies_sha256[finding.device]
                 _require(found == recorded, f"not the recorded model and reply: {sentence}")
+                out = attendance[round - 1].excluded if round else ()
+                _require(_is_planned(case, prepared, out), f"not the planned task: {sentence}")
+            if not case.has_committed_states():  # the record does not have what it sent
+                yield f"the server's word only: {sentence}"
+                continue
             is_wrong = bool(verifier.verify(case, scale).reason)
             _require(is_wrong, f"not confirmed, since the reply is right here: {sentence}")
             yield f"confirmed: {sentence}"
+    for finding in written:  # of a round after the checkpoint with which the run has ended
+        sentence = printable(finding.sentence)
+        _require(finding.round >= len(attendance), f"not in the record: {sentence}")
+        yield f"after the last recorded round: {sentence}"
+
+
+def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
+    """Check that the evidence has the task and the mask that follow from the seed."""
+    stated, coding = case.assignment, prepared.experiment.coding
+    plan = plan_round(prepared, ServerState(stated.round, stated.model), out=out)
+    own = plan.assignment_for([case.device])
+    return (
+        stated.tasks[0] == own.tasks[0]
+        and np.array_equal(stated.task_subsets(coding), own.task_subsets(coding))
+        and stated.mask_key(0) == own.mask_key(0)
+    )
 
 
 def _check_rounds(
@@ -107,22 +168,25 @@ def _check_rounds(
         session = Session(prepared)
         drawn = SystemRandom().sample(range(len(attendance)), min(count, len(attendance)))
         text = "all models follow from the kept replies, bit for bit; "
-        if prepared.commitment_bytes:
-            _repeat_server(directory, session, attendance, ())
-            text += "the replies cannot be computed again without the states of the devices"
-        else:
-            replies, wrong = _repeat_server(directory, session, attendance, set(drawn))
-            text += f"{replies:,} replies of {len(drawn):,} rounds computed again: "
-            text += f"{wrong} wrong, all of devices that audits found" if wrong else "all right"
+        replies, wrong = _repeat_server(directory, prepared, session, attendance, set(drawn))
+        text += f"{replies:,} replies of {len(drawn):,} rounds computed again: "
+        text += f"{wrong} wrong, all of devices that audits found" if wrong else "all right"
     _require(model_sha256(session.state.model) == model, "the last round gives another model")
     return f"rounds: {text}"
 
 
 def _repeat_server(
-    directory: Path, session: Session, attendance: Sequence[Attendance], drawn: Collection[int]
+    directory: Path,
+    prepared: Prepared,
+    session: Session,
+    attendance: Sequence[Attendance],
+    drawn: Collection[int],
 ) -> tuple[int, int]:
     """Close all rounds with their kept replies; returns how many were audited, and were wrong."""
-    found = {one.device for each in attendance if each.audit for one in each.audit.findings}
+    findings = [one for each in attendance if each.audit for one in each.audit.findings]
+    found = {one.device for one in findings if one.out or one.kind == "wrong"}
+    assert session.auditor is not None
+    kept = KeptReplies(prepared, session.auditor)
     replies = wrong = 0
     for round, each in enumerate(attendance):
         opened = session.open_round(each.participants)
@@ -132,15 +196,14 @@ def _repeat_server(
         for device, sent in read_replies(directory, round).items():
             with suppress(MessageError):  # it was rejected; or was changed, as its digest will show
                 opened.replies.accept(device, sent.values, sent.indices + sent.before + sent.after)
-        audited = opened.replies.accepted if round in drawn else ()
-        audit = session.close_round(opened, audited=audited).audit
-        assert audit is not None
+        assert isinstance(opened.replies, AuditedReplies)
+        reasons = kept.verify(opened.replies, is_drawn=round in drawn)
+        audit = session.close_round(opened, audited=()).audit
         _compare(audit, each, "; a file was changed, or this host is unlike the server")
-        audit.compute({})
-        for device, (_, verdict) in audit.verdicts.items():
-            missed = f"audits have missed device {device} in round {round}: {verdict.reason}"
-            _require(not verdict.reason or device in found, missed)
-            replies, wrong = replies + 1, wrong + bool(verdict.reason)
+        for device, reason in reasons.items():
+            missed = f"audits have missed device {device} in round {round}: {reason}"
+            _require(not reason or device in found, missed)
+            replies, wrong = replies + 1, wrong + bool(reason)
     return replies, wrong
 
 

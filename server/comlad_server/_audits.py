@@ -12,7 +12,6 @@ from pathlib import Path
 from numpy.random import Generator, default_rng
 
 from comlad.audit import Auditor, RoundAudit, StateRequest, unlike_host_risk
-from comlad.config import Identity
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared
@@ -29,8 +28,9 @@ from comlad.wire import (
 )
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
+from comlad_server._peers import Call, Peers
 from comlad_server._stream import Stream
-from comlad_server.audit_files import read_findings, write_audit
+from comlad_server.audit_files import DeviceKey, read_findings, read_key, write_audit
 
 # Audits are computed in a thread if the last ones took longer.
 _LONG_AUDIT_S = 0.005
@@ -60,6 +60,7 @@ class Audits:
         connections: The streams of the run.
         directory: The run's.
         observe: Called with events.
+        peers: Revokes keys.
     """
 
     def __init__(
@@ -69,26 +70,35 @@ class Audits:
         connections: Connections,
         directory: Path,
         observe: Observer,
+        *,
+        peers: Peers,
     ) -> None:
         self._prepared, self._auditor, self._connections = prepared, auditor, connections
-        self._directory, self._observe = directory, observe
-        self._same_key: dict[int, frozenset[int]] = {}
+        self._peers, self._directory, self._observe = peers, directory, observe
+        self._keys: dict[int, DeviceKey] = {}  # by device id
         self._uploads: dict[StateRequest, _Upload] = {}
         vectors = prepared.experiment.estimator.state_size.device
         self._max_bytes = estimator_state_bound(prepared.width, vectors)
         self._seconds = math.inf  # of the last computation
         self._heard_at = 0.0  # the time of the last request or chunk
         self._is_stopped = False
-        auditor.restart(read_findings(directory))
+        auditor.restart(findings := read_findings(directory))
+        for finding in findings:  # the server may have died right after it wrote one
+            if finding.out and (key := read_key(directory, finding)):
+                auditor.exclude_with(finding, key.devices)
+                self._revoke(finding, key)
         for device, finding in auditor.out.items():
             connections.exclude(device, finding.description)
 
-    def note_key(self, devices: Iterable[int], identity: Identity) -> None:
+    def note_key(self, devices: Iterable[int], call: Call) -> None:
         """Keep the key with which devices have joined: all that it names are out together."""
+        if (identity := call.identity) is None:
+            return
         count = self._prepared.experiment.devices.count
         named = frozenset(i for ids in identity.ranges for i in ids[:count] if i < count)
         for device in devices:
-            self._same_key[device] = self._same_key.get(device, named) & named
+            before = self._keys[device].devices if device in self._keys else named
+            self._keys[device] = DeviceKey(call.serial_number, before & named)
 
     def admit(self, claims: ReadyClaims, *, is_alike: bool) -> None:
         """Raise MessageError for a process whose honest replies could fail an audit."""
@@ -152,9 +162,10 @@ class Audits:
             self.request_states(closed)
         if audit.state_bytes and closed.state.round == self._auditor.rounds:  # no round is open
             self._connections.count_traffic(closed.opened.byte_count)
-        self._auditor.conclude(audit, self._same_key)
+        audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered}
+        self._auditor.conclude(audit, {device: self._keys[device].devices for device in audited})
         # On the disk first: a server that dies from here on finds them when it is resumed.
-        for finding in write_audit(self._directory, self._prepared, audit):
+        for finding in write_audit(self._directory, self._prepared, audit, self._keys):
             self._announce(finding)
 
     def stop(self) -> None:
@@ -166,6 +177,14 @@ class Audits:
         self._observe({"event": "caught", **fields, "reason": finding.sentence})
         if finding.out:
             self._connections.exclude(finding.device, finding.description)
+            if key := self._keys.get(finding.device):
+                self._revoke(finding, key)
+
+    def _revoke(self, finding: Finding, key: DeviceKey) -> None:
+        """Revoke a key for a wrong reply; a state that is not sent proves no attack."""
+        table = self._prepared.experiment.audit
+        if table is not None and table.revoke and finding.kind == "wrong":
+            self._peers.revoke_caught(key.serial_number, finding)
 
     def _compute(self, audit: RoundAudit, states: dict[int, StateVectors | None]) -> None:
         started = time.perf_counter()

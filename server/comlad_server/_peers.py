@@ -3,6 +3,9 @@
 TLS checks a certificate when a connection begins, but gRPC has no revocation lists. Therefore every
 call is checked here, and the open calls of a certificate end when it is revoked. If it expires,
 they stay open, since a run should not lose devices in the middle: TLS refuses the next connection.
+
+The server cannot sign crl.pem. It revokes the key of a device that an audit has caught with a file
+beside its own keys, caught/SERIAL.txt, which has the reason.
 """
 
 import asyncio
@@ -21,12 +24,14 @@ from cryptography import x509
 
 from comlad.config import SERVER, Identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
+from comlad.runs import Finding
 from comlad_server._events import Observer
 from comlad_server.certificates import (
     FileTimes,
     RevocationList,
     expiry_dates,
     file_times,
+    read_caught_keys,
     read_revocation_list,
 )
 
@@ -68,6 +73,7 @@ class Peers:
     def __init__(self, keys: Path | None = None) -> None:
         self._directory = None if keys is None else read_keys(keys, SERVER).directory
         self._revoked = RevocationList()
+        self._caught: dict[int, str] = {}  # reasons by serial number
         self._calls: set[Call] = set()
         self._joined: dict[int, Call] = {}  # the latest stream of each device, also if it has ended
         # Called with a device whose latest key is revoked, and the reason.
@@ -75,6 +81,9 @@ class Peers:
         self._have_changed = False  # the calls, since the last report
         if self._directory is not None:
             self._read_list(self._directory)
+            self._caught = read_caught_keys(self._directory)
+            for reason in self._caught.values():
+                logger.info("the server refuses a key, since %s", reason)
 
     @contextmanager
     def admitted(
@@ -120,6 +129,20 @@ class Peers:
     def note_join(self, devices: Iterable[int], call: Call) -> None:
         """Keep the key with which devices have joined."""
         self._joined |= dict.fromkeys(devices, call)
+
+    def revoke_caught(self, serial_number: int, finding: Finding) -> None:
+        """Refuse the key of a caught device from now on, also in later runs."""
+        if self._directory is None or serial_number in self._caught:
+            return
+        self._caught[serial_number] = finding.sentence
+        try:
+            (folder := self._directory / "caught").mkdir(exist_ok=True)
+            (file := folder / f"{serial_number:x}.txt").write_text(f"{finding.sentence}\n", "utf-8")
+        except OSError as error:
+            text = "the key is refused in this run only (%s); run comlad keys DIR --revoke %d"
+            logger.warning(text, error, finding.device)
+        else:
+            logger.warning("the key of device %d is revoked by %s", finding.device, file)
 
     @asynccontextmanager
     async def followed(self, observe: Observer) -> AsyncIterator[None]:
@@ -179,6 +202,9 @@ class Peers:
                 call.end(error)
 
     def _check(self, call: Call) -> None:
+        if (sentence := self._caught.get(call.serial_number)) is not None:
+            reason = f"the key of {call.identity} was revoked by an audit: {sentence}"
+            raise MessageError(reason, Status.PERMISSION_DENIED)
         if (date := self._revoked.dates.get(call.serial_number)) is not None:
             reason = f"the key of {call.identity} was revoked on {date:%Y-%m-%d}: must be a new one"
             raise MessageError(reason, Status.PERMISSION_DENIED)

@@ -161,6 +161,7 @@ async def serve(
                     checkpoints=checkpoints,
                     resumed=resumed,
                     max_connections=max_connections,
+                    peers=peers,
                 )
                 service = TrainingService(prepared, run.connections, peers, run.audits)
                 service.add_to(server)

@@ -157,8 +157,8 @@ class TrainingService:
             return
         stream = self._accept(context, devices, call.identity)
         self._peers.note_join(stream.devices, call)
-        if self._audits is not None and call.identity is not None:
-            self._audits.note_key(stream.devices, call.identity)
+        if self._audits is not None:
+            self._audits.note_key(stream.devices, call)
         call.end = partial(self._connections.revoke, stream)
         reader = asyncio.create_task(self._read(stream, context))
         stream.on_end = reader.cancel

@@ -21,6 +21,7 @@ from comlad_server._audits import Audits, secret_generator
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
 from comlad_server._link import LinkCounter
+from comlad_server._peers import Peers
 from comlad_server._recorder import CheckpointWriter, Recorder
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results, versions, write_experiment_file
@@ -38,6 +39,7 @@ class TrainingRun:
         checkpoints: The checkpoint files of the run; None: no checkpoints are written.
         resumed: The checkpoint from which the run continues.
         max_connections: The number of connections that the server accepts at a time.
+        peers: Revokes the keys of devices that audits catch; None: there are no keys.
 
     Raises:
         ConfigError: The checkpoint does not fit the experiment.
@@ -54,6 +56,7 @@ class TrainingRun:
         checkpoints: Checkpoints | None = None,
         resumed: Checkpoint | None = None,
         max_connections: float = math.inf,
+        peers: Peers | None = None,
     ) -> None:
         self._prepared = prepared
         self._devices = prepared.experiment.devices
@@ -76,7 +79,14 @@ class TrainingRun:
         self.connections = Connections(self._devices, self._totals, observe, links)
         self.audits: Audits | None = None
         if (auditor := self._session.auditor) is not None:
-            self.audits = Audits(prepared, auditor, self.connections, results.directory, observe)
+            self.audits = Audits(
+                prepared,
+                auditor,
+                self.connections,
+                results.directory,
+                observe,
+                peers=peers or Peers(),
+            )
         for device in set(self._session.totals.excluded) - self.connections.excluded:
             self.connections.revoked[device] = "its key was revoked"
         self._checkpoints = CheckpointWriter(

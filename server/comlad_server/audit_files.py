@@ -18,7 +18,7 @@ from hashlib import sha256
 from importlib.metadata import version
 from io import BytesIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,10 +34,12 @@ from comlad_server.checkpoints import sync_directory
 
 __all__ = [
     "AUDITS",
+    "DeviceKey",
     "chained",
     "last_link",
     "read_case",
     "read_findings",
+    "read_key",
     "read_replies",
     "remove_audits",
     "unchained",
@@ -51,8 +53,22 @@ _STATES = ("known", "before", "after")
 _CHAIN_KEY = b', "chain": "'
 
 
-def write_audit(directory: Path, prepared: Prepared, audit: RoundAudit) -> tuple[Finding, ...]:
+class DeviceKey(NamedTuple):
+    """The key of a device: its certificate's serial number, and the ids that are out with it."""
+
+    serial_number: int
+    devices: frozenset[int]
+
+
+def write_audit(
+    directory: Path,
+    prepared: Prepared,
+    audit: RoundAudit,
+    keys: Mapping[int, DeviceKey] | None = None,
+) -> tuple[Finding, ...]:
     """Write the files of a concluded audit; returns its findings, which are then on the disk.
+
+    A finding has the key of its device, if `keys` has that by id.
 
     Raises:
         OSError: A file could not be written.
@@ -65,12 +81,13 @@ def write_audit(directory: Path, prepared: Prepared, audit: RoundAudit) -> tuple
             arrays |= _reply_arrays(str(device), sent)
         (folder := directory / AUDITS / "replies").mkdir(parents=True, exist_ok=True)
         (folder / f"{round}.npz").write_bytes(_pack(arrays))
-    # The other devices of a key first: after a restart the server does not know them.
-    for finding in reversed(audit.record.findings):
+    for finding in audit.record.findings:
         if (file := _folder(directory, finding) / "finding.json").exists():
             continue  # of a round that was run before
         file.parent.mkdir(parents=True, exist_ok=True)
         contents: dict[str, Any] = finding._asdict()
+        if keys and (key := keys.get(finding.device)):
+            contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
         if finding.kind == "wrong" and finding.round == round and finding.device in audit.verdicts:
             contents |= _write_case(file.parent, prepared, *audit.verdicts[finding.device])
         _write_durably(file, json.dumps(contents, indent=2).encode() + b"\n")
@@ -87,6 +104,13 @@ def read_findings(directory: Path) -> list[Finding]:
             contents = json.loads(file.read_bytes())
             findings.append(Finding(*(contents[key] for key in Finding._fields)))
     return sorted(findings, key=lambda finding: (finding.round, finding.kind == "key"))
+
+
+def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
+    """The key of a finding's device, if it had one; raises ConfigError if the file is damaged."""
+    with reading(file := _folder(directory, finding) / "finding.json"):
+        key = json.loads(file.read_bytes()).get("key")
+        return DeviceKey(int(key["serial"], 16), frozenset(key["devices"])) if key else None
 
 
 def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
@@ -159,12 +183,9 @@ def _write_case(folder: Path, prepared: Prepared, case: Case, verdict: Verdict) 
     if verdict.expected is not None:
         arrays["expected"] = verdict.expected
     _write_durably(folder / "case.npz", data := _pack(arrays))
-    if (subsets := plan.subsets) is None:
-        assert plan.permutation is not None  # one of them is always sent
-        subsets = experiment.coding.subsets(plan.tasks, plan.permutation)
     return {
         "task": int(plan.tasks[0]),
-        "subsets": subsets[0].tolist(),
+        "subsets": plan.task_subsets(experiment.coding)[0].tolist(),
         "random_key": device_key(experiment.seed, case.device).hex(),
         "mask_key": plan.mask_key(0).hex(),
         "full_round": plan.full_round,

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from comlad.config import SERVER, SERVER_NAME, Identity, Keys, read_keys
 from comlad.errors import ConfigError
+from comlad.runs import reading
 
 __all__ = [
     "FileTimes",
@@ -24,6 +25,7 @@ __all__ = [
     "check_keys",
     "expiry_dates",
     "file_times",
+    "read_caught_keys",
     "read_revocation_list",
     "wait_for_clock",
 ]
@@ -110,6 +112,19 @@ async def wait_for_clock(directory: Path) -> None:
             text = "%s is valid from %s, and it is %s UTC by the clock here; waiting"
             logger.warning(text, path, f"{first:%Y-%m-%d %H:%M}", f"{now:%Y-%m-%d %H:%M}")
         await asyncio.sleep(1)
+
+
+def read_caught_keys(directory: Path) -> dict[int, str]:
+    """By serial number, why audits of the server with these keys have revoked a certificate.
+
+    Raises:
+        ConfigError: A file caught/SERIAL.txt cannot be read.
+    """
+    reasons = {}
+    for file in sorted(directory.glob("caught/*.txt")):
+        with reading(file):
+            reasons[int(file.stem, 16)] = file.read_text("utf-8").strip()
+    return reasons
 
 
 def read_revocation_list(path: Path, ca: bytes) -> RevocationList:

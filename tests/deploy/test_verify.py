@@ -1,5 +1,6 @@
 """comlad verify."""
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +9,7 @@ from parity import run_simulated
 from samples import fresh_rng, small
 
 from comlad.audit import Verdict, Verifier
+from comlad.devices import DeviceState, device_messages
 from comlad.errors import ComladError, ConfigError
 from comlad_deploy.cli import main
 from comlad_deploy.verify import VerificationError, verify
@@ -34,7 +36,7 @@ def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> N
 
     assert first.startswith("confirmed: device 1 was warned in round 0")
     assert second.startswith("confirmed: device 1 was caught in round 1")
-    assert ("2 wrong" in rounds) == (keeps == "true" and kind != "byz-vr-dm21")
+    assert ("2 wrong" in rounds) == (keeps == "true")
 
 
 @pytest.mark.parametrize("kind", ["plain", "ef21", "byz-vr-marina", "byz-vr-dm21"])
@@ -83,6 +85,71 @@ def test_names_a_device_that_audits_missed(
 
     assert "audits have missed device 1" in capsys.readouterr().err
     assert not (tmp_path / "audits/0-1").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "error"),
+    [
+        ("summary.json", {"loss": {"final": 0.0}}, "does not agree"),
+        ("summary.json", {"rounds": 2}, "does not agree"),
+        ("audits/0-1/finding.json", {"subsets": [0, 0]}, "not the planned task"),
+        ("audits/0-1/finding.json", {"mask_key": "00" * 16}, "not the planned task"),
+    ],
+)
+def test_finds_a_changed_value(tmp_path: Path, name: str, changes: Any, error: str) -> None:
+    file = run(tmp_path) / name
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+
+    with pytest.raises(VerificationError, match=error):
+        list(verify(tmp_path))
+
+
+def test_finds_evidence_that_is_not_in_the_record(tmp_path: Path) -> None:
+    before = next(verify(run(tmp_path)))
+    (folder := tmp_path / "audits/0-2").mkdir()
+    finding = {"device": 2, "round": 0, "kind": "wrong", "reason": "made up", "out": True}
+    (folder / "finding.json").write_text(json.dumps(finding))
+
+    lines = verify(tmp_path)
+
+    assert next(lines) != before  # the digest
+    with pytest.raises(VerificationError, match="not in the record: device 2"):
+        list(lines)
+
+
+@pytest.mark.parametrize("factor", [1 + 1e-15, -1000])
+def test_tells_a_false_state_from_a_rounded_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float
+) -> None:
+    def messages(group: Any, assignment: Any, before: Any) -> Any:
+        payloads, after = device_messages(group, assignment, before)
+        state = {**after[2].estimator, "momentum": factor * after[2].estimator["momentum"]}
+        return payloads, {**after, 2: DeviceState(state, {})}
+
+    monkeypatch.setattr("comlad.session._simulation.device_messages", messages)
+    settings = "devices.byzantine=0", "audit.keep_replies=true", "audit.per_round=1e-9"
+    run(tmp_path, *settings, estimator={"kind": "byz-dm21"})
+
+    if factor > 0:
+        assert "15 replies of 3 rounds computed again: all right" in list(verify(tmp_path, 3))[-1]
+    else:
+        with pytest.raises(VerificationError, match=r"device 2 in round 1: .* state was false"):
+            list(verify(tmp_path, 3))
+
+
+def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
+    local = {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2}
+    run(
+        tmp_path,
+        "audit.keep_replies=true",
+        local=local,
+        step=None,
+        estimator=None,
+        compressor=None,
+        coding=None,
+    )
+
+    assert "13 replies of 3 rounds computed again: 1 wrong" in list(verify(tmp_path, 3))[-1]
 
 
 def test_refuses_a_run_without_audits(tmp_path: Path) -> None:

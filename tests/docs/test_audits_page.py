@@ -29,4 +29,4 @@ def test_the_run_catches_three_devices(
 
 
 def test_has_every_key_with_its_default() -> None:
-    assert tomllib.loads(code_blocks(PAGE, "toml")[0])["audit"] == write_fields(Audit(1))
+    assert tomllib.loads(code_blocks(PAGE, "toml")[0])["audit"] == write_fields(Audit(1, 0))

@@ -1,6 +1,8 @@
 """Audits over gRPC."""
 
 import json
+import shutil
+from concurrent.futures import wait
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,10 @@ ATTACKED = HONEST | {
     "attack": {"kind": "sign-flip"},
 }
 DM21 = {"estimator": {"kind": "byz-dm21"}}
+FIXED = {
+    "coding": {"tasks": "fixed"},
+    "problem": {"kind": "softmax-regression", "split_among": "all"},
+}
 CAUGHT = "device 3 was caught in round 0: its reply is -2 times the honest one"
 
 
@@ -49,7 +55,7 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
     return [(each["device"], each["kind"]) for each in summary["audit"]["caught"] if each["out"]]
 
 
-@pytest.mark.parametrize("changes", [{}, DM21, {"rounds": 1}])
+@pytest.mark.parametrize("changes", [{}, DM21, {"rounds": 1}, FIXED])
 def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> None:
     prepared = prepare(read_experiment(ATTACKED | changes))
 
@@ -130,8 +136,12 @@ def test_a_device_with_an_unknown_state_recovers(
 
     monkeypatch.setattr(AuditedReplies, "accept", forget)
 
-    summary = run_on_loopback(prepare(read_experiment(HONEST | DM21)), tmp_path, 5)
+    tables = HONEST | DM21 | {"audit": HONEST["audit"] | {"keep_replies": True}}
 
+    summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, 5)
+
+    (record,) = tmp_path.rglob("rounds.jsonl")
+    assert list(verify(record.parent, rounds=6))[-1].endswith("all right")
     assert (summary["faults"]["rejected"], summary["lost_states"]["2"]) == (1, 1)
     assert not caught(summary)
 
@@ -163,6 +173,42 @@ def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path)
     assert f"confirmed: {CAUGHT}" in list(verify(server.out, rounds=1))
 
 
+@pytest.mark.parametrize("case", ["revoked", "server dies", "not revoked", "read-only"])
+def test_revokes_the_key_for_later_runs(
+    tmp_path: Path, case: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    make_keys(keys := tmp_path / "keys", 5, groups=(groups := ["0-2", "3-4"]))
+    tables = ATTACKED | {"audit": HONEST["audit"] | {"revoke": case != "not revoked"}}
+    if case == "read-only":
+        (keys / "server/caught").touch()
+    if case == "server dies":
+        with (
+            pytest.MonkeyPatch.context() as patch,
+            loopback_server(tables, tmp_path, keys=keys) as server,
+        ):
+            patch.setattr(Audits, "_announce", lambda *_: 1 / 0)
+            with server.devices([0, 1, 2], [3], [4]), pytest.raises(ZeroDivisionError):
+                server.finish()
+        shutil.rmtree(server.out / "audits/0-4-key")  # as if it had died before that
+
+    with loopback_server(tables, tmp_path, keys=keys, resume=True) as server:
+        byzantine, other = server.connect([3]), server.connect([4])
+        if case == "server dies":  # the run does not wait for them
+            wait([byzantine, other], PATIENCE_S)
+        with server.devices([0, 1, 2]):
+            assert CAUGHT in str(byzantine.exception(PATIENCE_S))
+            assert "by an audit" in str(other.exception(PATIENCE_S))
+            assert caught(server.finish()) == [(3, "wrong"), (4, "key")]
+
+    assert ("comlad keys DIR --revoke 3" in caplog.text) == (case == "read-only")
+    with loopback_server(HONEST, tmp_path, keys=keys) as later:
+        if case in ("revoked", "server dies"):
+            assert f"revoked by an audit: {CAUGHT}" in str(later.connect([4]).exception(PATIENCE_S))
+            make_keys(keys, 5, groups=groups)  # replaces it
+        with later.devices([0, 1, 2], [3, 4]):
+            assert later.finish()["accepted"] == 30
+
+
 @pytest.mark.long
 def test_a_key_stays_out_with_all_its_ids_after_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -185,12 +231,12 @@ def test_a_key_stays_out_with_all_its_ids_after_restarts(
             monkeypatch.undo()
             assert "device 3 was caught in round" in refusal(3, **attack)
             assert "the same key as device 3" in other.communicate(timeout=PATIENCE_S)[1]
-            assert "excluded by an audit" in refusal(3)
+            assert "revoked by an audit" in refusal(3)
             first.process.kill()
             first.end()
             closed = first.rounds_closed()
             with serving(tables, tmp_path, "--resume", listen=address, keys=keys) as second:
-                assert "excluded by an audit" in refusal(4)
+                assert "revoked by an audit" in refusal(4)
                 wait_until(lambda: second.rounds_closed() > closed + 20, "further rounds")
                 second.process.terminate()
                 second.end()

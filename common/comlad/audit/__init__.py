@@ -14,6 +14,7 @@ from comlad.audit._auditor import Auditor, Ledger, RoundAudit, StateRequest
 from comlad.audit._commitments import AuditedReplies, CommittedStates, SentReply
 from comlad.audit._comparison import could_give
 from comlad.audit._draw import Draw, expected_rounds
+from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._verifier import Case, Verdict, Verifier, unlike_host_risk
 
 __all__ = [
@@ -22,6 +23,7 @@ __all__ = [
     "Case",
     "CommittedStates",
     "Draw",
+    "KeptReplies",
     "Ledger",
     "RoundAudit",
     "SentReply",

@@ -176,13 +176,16 @@ class Auditor:
     def draw(self, round: int, rng: Generator | None = None) -> Draw:
         """The draw of a round; without `rng` from the run's seed, so that it repeats."""
         rng = rng or restart(self._generator, self._key, Purpose.SAMPLING, round)
-        return Draw(self._table, self.rounds - round - 1, rng)
+        table, findings = self._table, self.ledger.findings
+        if table.alert and round < table.alert + (findings[-1].round + 1 if findings else 0):
+            table = replace(table, per_round=max(table.per_round or 0, 1))
+        return Draw(table, self.rounds - round - 1, rng)
 
     def begin(
         self, replies: AuditedReplies, drawn: Iterable[int], state: ServerState
     ) -> RoundAudit:
         """Begin the audits of some devices; `state` is the server's after the round."""
-        cases = [self._case(replies, device) for device in drawn if device in replies.sent]
+        cases = [self.case(replies, device) for device in drawn if device in replies.sent]
         if replies.plan.last_accepted is not None:
             self._follow_states(replies, state)
         return RoundAudit(self._verifier, replies.plan, replies.sent, cases, self.ledger.scale)
@@ -206,9 +209,7 @@ class Auditor:
             self._strike(device, round, "unanswered", "it did not send its estimator state")
         for finding in self.ledger.findings[self._recorded :]:
             if finding.out and same_key:
-                others = [i for i in same_key.get(finding.device, ()) if i not in self.out]
-                reason = f"it has the same key as device {finding.device}"
-                self.add([Finding(device, round, "key", reason) for device in others])
+                self.exclude_with(finding, same_key.get(finding.device, ()))
         new, self._recorded = self.ledger.findings[self._recorded :], len(self.ledger.findings)
         audited = tuple(sorted(audit.verdicts))
         audit.record = AuditRecord(audited, new, audit.state_bytes, *audit.digests())
@@ -221,7 +222,13 @@ class Auditor:
                 self.ledger = replace(self.ledger, findings=(*self.ledger.findings, finding))
             if finding.out:
                 self.out[finding.device] = finding
-                self.rounds = max(self.rounds, finding.round + 1 + self._table.closing)
+            # After a warning, too: else a device could attack at the end and keep its state back.
+            self.rounds = max(self.rounds, finding.round + 1 + self._table.closing)
+
+    def exclude_with(self, finding: Finding, devices: Iterable[int]) -> None:
+        """Exclude the other devices of the key of one that is out."""
+        reason = f"it has the same key as device {finding.device}"
+        self.add([Finding(i, finding.round, "key", reason) for i in devices if i not in self.out])
 
     def restart(self, findings: Iterable[Finding]) -> None:
         """Add what a server has found before it restarted, perhaps after its last checkpoint."""
@@ -241,7 +248,8 @@ class Auditor:
         reason += f" ({count} of {limit} times)" if limit > 1 else ""
         self.add([Finding(device, round, kind, reason, count >= limit)])
 
-    def _case(self, replies: AuditedReplies, device: int) -> Case:
+    def case(self, replies: AuditedReplies, device: int) -> Case:
+        """The reply of a device with what the server knows of its state, before `begin`."""
         assignment, ledger = replies.plan.assignment_for([device]), self.ledger
         case = Case(device, assignment, replies.sent[device], replies.replicated_state(device))
         if ledger.last_model is None or not replies.has_state(device):

@@ -1,6 +1,6 @@
 """The draw of the replies that are audited in a round.
 
-No draw depends on an earlier one, so that a device learns nothing from having been audited.
+No draw depends on who was drawn before, so that a device learns nothing from having been audited.
 """
 
 import math

@@ -59,6 +59,11 @@ class Case:
     before: StateVectors | None = None
     after: StateVectors | None = None
 
+    def has_committed_states(self) -> bool:
+        """Check that the states have the digests in the reply."""
+        pairs = (self.before, self.sent.before), (self.after, self.sent.after)
+        return all(state is None or state_digest(state) == digest for state, digest in pairs)
+
 
 class Verdict(NamedTuple):
     """The result of an audit.
@@ -100,9 +105,8 @@ class Verifier:
     def verify(self, case: Case, scale: float) -> Verdict:
         """Audit a reply; `scale` is S of the audits before."""
         sent = case.sent
-        for state, digest in ((case.before, sent.before), (case.after, sent.after)):
-            if state is not None and state_digest(state) != digest:
-                return Verdict(scale, "it sent another estimator state than it had committed to")
+        if not case.has_committed_states():
+            return Verdict(scale, "it sent another estimator state than it had committed to")
         try:
             own = self._compute(case)
         except KeyError as error:
@@ -171,7 +175,7 @@ class Verifier:
         honest = self._compress(case, own)
         expected = dense(honest, own.residual)
         if _has_bytes(honest, case.sent):
-            if state_digest(self._state_after(own, honest)) == case.sent.after:
+            if case.sent.after in (b"", state_digest(self._state_after(own, honest))):
                 return Verdict(scale)
             return Verdict(scale, _OTHER_STATE, expected=expected)
         try:

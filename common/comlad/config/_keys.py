@@ -3,6 +3,7 @@
 DIR/ca.pem, DIR/ca.key            the CA; only `comlad keys` reads ca.key
 DIR/crl.pem, DIR/replaced.pem     revoked certificates, and those that newer ones have replaced
 DIR/server/{ca,cert,key,crl}.pem  for --keys of the server
+DIR/server/caught/                keys that the server has revoked after an audit
 DIR/device-0/...                  of one device; DIR/devices-1-4/ of a host with several
 DIR/watcher/...                   for --keys of comlad watch
 

@@ -172,6 +172,8 @@ def _simulate_honest_devices(
         tasks, permutation = draw_tasks(
             group.coding, group.device_count, secrets.seed, assignment.round
         )
+        if assignment.permutation is not None:  # audits may have reassigned subsets
+            permutation = assignment.permutation
         tasks, keys = tasks[simulated], [secrets.keys[device] for device in simulated]
         batch = TaskBatch(keys, tasks, group.coding.subsets(tasks, permutation))
         batch = batch.with_samples(group, assignment)

@@ -33,7 +33,7 @@ def device_messages(
     depend on the other devices of the group. A device whose reply is not accepted returns to its
     estimator state in `states`.
     """
-    subsets, draws = _subsets(group, assignment), group.draws(assignment)
+    subsets, draws = assignment.task_subsets(group.coding), group.draws(assignment)
     estimator = group.estimator
     # A shortcut for large models, unless devices share subsets and so their whole gradients.
     devices, load = subsets.shape
@@ -103,16 +103,8 @@ def device_gradient(
     group: DeviceGroup, assignment: Assignment, state: StateVectors
 ) -> LocalGradient:
     """Compute the honest gradients of a group's only device, which has this estimator state."""
-    batch = TaskBatch(group.keys, assignment.tasks, _subsets(group, assignment))
+    batch = TaskBatch(group.keys, assignment.tasks, assignment.task_subsets(group.coding))
     return compute_gradients(group, assignment, batch.with_samples(group, assignment), [state])[0]
-
-
-def _subsets(group: DeviceGroup, assignment: Assignment) -> NDArray[np.intp]:
-    """The subsets of each device's task, shape (M, d)."""
-    if assignment.subsets is not None:
-        return assignment.subsets
-    assert assignment.permutation is not None  # one of them is always sent
-    return group.coding.subsets(assignment.tasks, assignment.permutation)
 
 
 def _gradients(

@@ -23,25 +23,35 @@ class Audit:
     Args:
         per_round: The number of replies that are audited in a round; a fraction is the probability
             of one more (default: 1; 0.1 if a device must send its estimator state for it).
+        alert: In so many rounds at the start and after each failed audit, at least one reply is
+            audited (default: 20 if `per_round` is 0.1 by default, else 0).
         by_distance: The probability that a reply is drawn in proportion to its squared distance
             from the aggregate, and not uniformly.
         strikes: The number of wrong replies with which a device is out.
         unanswered: The number of audits without its estimator state with which a device is out.
         closing: In so many last rounds each device is audited once more on average, and all are in
-            the very last. The run ends no sooner than so many rounds after a catch. 0: neither.
+            the very last. The run ends no sooner than so many rounds after a failed audit.
+            0: neither.
+        reassign: With fixed tasks, whether the other devices take turns at the subset of one that
+            is out. All devices are then sent all data.
+        revoke: Whether the server refuses the key of a caught device in later runs, too.
         keep_replies: Whether all replies are written to the disk, for comlad verify --rounds.
     """
 
     per_round: int | float | None = None
+    alert: int | None = None
     by_distance: float = 0.5
     strikes: int = 1
     unanswered: int = 3
     closing: int = 10
+    reassign: bool = True
+    revoke: bool = True
     keep_replies: bool = False
 
     def __post_init__(self) -> None:
         count = self.per_round
         require(count is None or count > 0, "per_round", count, "must be above 0")
+        require((self.alert or 0) >= 0, "alert", self.alert, "must be at least 0 rounds")
         right = "must be from 0 up and below 1: replies near the aggregate must be drawn, too"
         require(0 <= self.by_distance < 1, "by_distance", self.by_distance, right)
         require(self.strikes >= 1, "strikes", self.strikes, "must be at least 1")
@@ -70,8 +80,9 @@ class Audit:
                 f"[audit]: honest gradients may differ by {rounding:.1e} of the largest, which "
                 f"hides attacks: must be at most {MAX_TOLERANCE}; use a smaller [sampling] batch"
             )
-        default = 0.1 if needs_commitments(estimator) else 1
-        return replace(self, per_round=self.per_round or default)
+        is_rare = self.per_round is None and needs_commitments(estimator)
+        per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)
+        return replace(self, per_round=per_round, alert=alert if self.alert is None else self.alert)
 
 
 def needs_commitments(estimator: Estimator) -> bool:
@@ -80,14 +91,18 @@ def needs_commitments(estimator: Estimator) -> bool:
 
 
 def with_audit_defaults(
-    aggregator: dict[str, Any], coding: dict[str, Any], problem: dict[str, Any]
+    aggregator: dict[str, Any],
+    coding: dict[str, Any],
+    problem: dict[str, Any],
+    estimator: dict[str, Any],
 ) -> dict[str, Any]:
     """These tables of a file by name, with the defaults of an audited run.
 
     ARC bounds an attack until it is found. With tasks that are redrawn, the subsets of a device
-    that is out go to the others.
+    that is out go to the others. An estimator with a state does better if its subset stays.
     """
     keeps_subsets = problem.get("weights") == "samples" or problem.get("split_among") == "honest"
+    keeps_subsets |= estimator.get("kind", "plain") != "plain"
     if coding.get("kind", "cyclic") == "cyclic" and not keeps_subsets:
         coding = {"tasks": "redrawn", **coding}
     if problem.get("kind") in _NETWORKS and problem.get("device", "auto") == "auto":

@@ -107,6 +107,14 @@ class Experiment:
         """True if device k computes subset k, and no other, in all rounds."""
         return self.coding == Cyclic(load=1, tasks="fixed")
 
+    @property
+    def reassigns_subsets(self) -> bool:
+        """True if devices keep their subsets, but take turns at those of devices that are out."""
+        if self.audit is None or not self.audit.reassign or not self.keeps_subsets:
+            return False
+        # A weight belongs to a device. An omniscient attacker must be told the others' subsets.
+        return not weights_by_samples(self.problem) and self.downlink.permutation != "own"
+
     def weighting(self, stated: Mapping[int, int]) -> Weighting:
         """The weights of devices that state these numbers of samples, by id."""
         devices, is_central = self.devices, not is_on_devices(self.problem)

@@ -198,7 +198,8 @@ class Prepared:
         server has no data.
         """
         count = self.experiment.devices.count
-        if not self.data.train or not isinstance(self.objective, ScaledObjective):
+        needs_all = self.experiment.reassigns_subsets or not self.data.train
+        if needs_all or not isinstance(self.objective, ScaledObjective):
             return tuple(range(count))
         return tuple(possible_subsets(self.experiment.coding, devices, count).tolist())
 

@@ -71,10 +71,11 @@ def _audit_warnings(prepared: Prepared) -> list[str]:
             "[audit] with the mean and no clipping: one long vector ruins the model before its "
             'device is caught; must have [aggregator] before = [{ kind = "arc" }]'
         )
-    if experiment.keeps_subsets and not prepared.data.copies:
+    if experiment.keeps_subsets and not (experiment.reassigns_subsets or prepared.data.copies):
         warnings.append(
             '[audit] with [coding] tasks = "fixed": no other device gets the subset of one that is '
-            'caught, and the model is trained without it; must be "redrawn" to keep all data'
+            "caught, and the model is trained without it; must have [audit] reassign = true, no "
+            'weights = "samples" and no permutation = "own" to keep all data'
         )
     if (optimizer := experiment.local.optimizer) is not None:
         vectors = len(optimizer.moment_names) + learns_from_messages(experiment.estimator)

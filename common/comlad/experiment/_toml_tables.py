@@ -119,7 +119,7 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
     devices = _read_table(Devices, tables, "devices")  # with the deadline for an optimizer
     audit = _read_table(Audit, tables, "audit") if "audit" in tables else None
     if audit is not None:
-        names = "aggregator", "coding", "problem"
+        names = "aggregator", "coding", "problem", "estimator"
         tables |= with_audit_defaults(*(_get_table(tables, name) for name in names))
     downlink = _read_table(Downlink, tables, "downlink")
     sampling = _read_table(Sampling, tables, "sampling")

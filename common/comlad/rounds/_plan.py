@@ -1,6 +1,6 @@
 """The plan of a round: what the server decides, and what it sends to each device process."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import repeat
@@ -98,6 +98,13 @@ class _Plan:
     full_round: bool = False
     last_accepted: tuple[LastAccepted, ...] | None = None
 
+    def task_subsets(self, coding: Coding) -> NDArray[np.intp]:
+        """The subsets of each device's task, shape (rows, d)."""
+        if self.subsets is not None:
+            return self.subsets
+        assert self.permutation is not None  # one of them is always sent
+        return coding.subsets(self.tasks, self.permutation)
+
     def mask_key(self, row: int) -> bytes:
         """The random key of a device's mask; empty if the server chooses none."""
         return self.mask_keys[row] if self.mask_keys else self.common_mask_key
@@ -174,7 +181,10 @@ def initial_state(prepared: Prepared) -> ServerState:
 
 
 def plan_round(
-    prepared: Prepared, state: ServerState, participants: tuple[int, ...] | None = None
+    prepared: Prepared,
+    state: ServerState,
+    participants: tuple[int, ...] | None = None,
+    out: Collection[int] = (),
 ) -> RoundPlan:
     """Plan round t = `state.round`; the random draws depend on the seed and t alone.
 
@@ -182,12 +192,15 @@ def plan_round(
         prepared: The experiment.
         state: The server's state before the round.
         participants: The ids of the devices that take part, ascending; None: all.
+        out: The ids of the devices that were out of the run in the round before.
     """
     experiment = prepared.experiment
     devices, scope = experiment.devices.count, mask_scope(experiment.compressor)
     rng = run_generator(experiment.seed, Stream.PLAN, state.round)
     # The order of the draws is part of the result; `draw_tasks` repeats the first one alone.
     tasks, permutation = experiment.coding.draw(devices, rng)
+    if out and experiment.reassigns_subsets:
+        permutation = _reassigned(devices, out, prepared.data.copies, state.round)
     plan_id = int(rng.integers(2**32))
     common_mask_key = rng.bytes(MASK_KEY_BYTES) if scope == "round" else b""
     if common_mask_key and isinstance(first := chain_stages(experiment.compressor)[0], Turns):
@@ -247,6 +260,22 @@ def split_keys(data: bytes) -> tuple[bytes, ...]:
     return tuple(
         data[start : start + MASK_KEY_BYTES] for start in range(0, len(data), MASK_KEY_BYTES)
     )
+
+
+def _reassigned(
+    devices: int, out: Collection[int], copies: Collection[int], round: int
+) -> NDArray[np.intp]:
+    """The subset of each device, if the others take turns at those of the devices that are out.
+
+    Each subset is left out equally often. In turns and not at random, which a momentum evens out.
+    Subsets that are `copies` need no substitute.
+    """
+    needed = sorted(set(range(devices)).difference(copies))
+    vacant, subsets = set(out).intersection(needed), np.arange(devices)
+    left_out = {needed[(round * len(vacant) + i) % len(needed)] for i in range(len(vacant))}
+    substitutes, taken = sorted(left_out - vacant), sorted(vacant - left_out)
+    subsets[substitutes], subsets[taken] = taken, substitutes
+    return subsets
 
 
 def _model_as_sent(prepared: Prepared, model: NDArray[np.float64]) -> NDArray[Any]:

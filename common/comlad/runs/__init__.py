@@ -15,7 +15,14 @@ from comlad.runs._bytes import (
 )
 from comlad.runs._device_table import BYTE_UNITS, device_table
 from comlad.runs._findings import AuditRecord, Finding
-from comlad.runs._metrics import Estimates, Metrics, evaluate_model, finite, metrics_from_json
+from comlad.runs._metrics import (
+    Estimates,
+    Metrics,
+    evaluate_model,
+    finite,
+    metrics_from_json,
+    metrics_to_json,
+)
 from comlad.runs._reader import RunReader, read_summary, reading
 from comlad.runs._records import (
     Attendance,
@@ -61,6 +68,7 @@ __all__ = [
     "made_no_step",
     "measure_replies",
     "metrics_from_json",
+    "metrics_to_json",
     "model_sha256",
     "printable",
     "read_attendance",

@@ -60,6 +60,7 @@ class OpenRound:
         previous: The previous plan, if the broadcast may contain only the change of its model.
         participants: The ids of the devices that take part, ascending; None: all.
         auditor: That of a run with [audit].
+        out: The ids of the devices that were out of the run in the round before.
     """
 
     # Numbers of samples by device id, as in `Attendance`: to be set before the round closes.
@@ -73,8 +74,10 @@ class OpenRound:
         previous: RoundPlan | None,
         participants: tuple[int, ...] | None = None,
         auditor: Auditor | None = None,
+        *,
+        out: Collection[int] = (),
     ) -> None:
-        self.plan = plan_round(prepared, state, participants)
+        self.plan = plan_round(prepared, state, participants, out)
         self.model = state.model  # x_t, of which the plan may have a rounded copy
         self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
         self.recovered: set[int] = set()  # devices that fetched their estimator state
@@ -173,6 +176,7 @@ class Session:
         if prepared.experiment.audit is not None:
             self.auditor = Auditor(prepared, self.state, snapshot.ledger() if snapshot else None)
         self._recorded_ledger = self._latest_ledger = self.auditor.ledger if self.auditor else None
+        self._out: Collection[int] = self.totals.excluded  # in the last closed round
         self._diverged = False
         self._recorded = self.state  # after the last round in the totals
         self._latest = self.state  # after the last round that has a record
@@ -221,6 +225,7 @@ class Session:
             self._previous,
             draw_participants(experiment.devices, experiment.seed, self.state.round, connected),
             self.auditor,
+            out=self._out,
         )
         if self._prepared.experiment.downlink.delta:
             self._previous = opened.plan
@@ -247,6 +252,7 @@ class Session:
         )
         if auditor is not None and draw is not None:
             assert isinstance(replies, AuditedReplies)
+            self._out = frozenset(replies.excluded)
             if audited is None:
                 audited = draw.devices(replies.sent, outcome.distances)
             audit = auditor.begin(replies, audited, self.state)

@@ -22,7 +22,7 @@ from comlad_deploy.keys._x509 import (
     load_certificate,
     to_pem,
 )
-from comlad_server.certificates import RevocationList, read_revocation_list
+from comlad_server.certificates import RevocationList, read_caught_keys, read_revocation_list
 
 _FILE = "crl.pem"
 
@@ -62,10 +62,15 @@ def revoke(directory: Path, authority: Authority, members: str, now: datetime) -
 
 
 def load_revocations(directory: Path, authority: Authority, now: datetime) -> RevocationList:
-    """Read the list; creates an empty one if there is none."""
+    """Read the list; creates it if there is none, and adds keys that audits have revoked."""
     if not (file := directory / _FILE).exists():
         _write(directory, authority, RevocationList(), now)
-    return read_revocation_list(file, to_pem(authority.certificate))
+    current = read_revocation_list(file, to_pem(authority.certificate))
+    dates = dict.fromkeys(read_caught_keys(directory / SERVER.directory), now) | dict(current.dates)
+    if len(dates) > len(current.dates):
+        current = RevocationList(current.number + 1, dates)
+        _write(directory, authority, current, now)
+    return current
 
 
 def copy_to_server(directory: Path) -> None:

@@ -17,6 +17,8 @@ from comlad.rounds._weights import round_weights
 from comlad.runs import Attendance, Finding, RoundRecord
 from comlad.session import Simulation
 
+FIXED = {"tasks": "fixed"}
+
 
 def audited(*assignments: str, **changes: Any) -> Prepared:
     devices = {"count": 5, "byzantine": [1, 3]}
@@ -118,6 +120,49 @@ def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caugh
     assert simulation.session.totals.evaluated == rounds
 
 
+def test_goes_on_after_a_warning_in_the_last_round() -> None:
+    simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": 1, "strikes": 2}))
+
+    assert [finding.out for finding in findings(simulation)] == [False, False, True, True]
+
+
+def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
+    table = {"per_round": 1e-9, "alert": 8, "closing": 0}
+    records = finish(simulation := Simulation(audited(audit=table, rounds=30)))
+
+    rounds = [one.round for one in records if one.attendance.audit and one.attendance.audit.audited]
+    assert rounds == list(range(findings(simulation)[-1].round + 9))
+
+
+def test_trains_byz_dm21_with_the_defaults() -> None:
+    prepared = audited(
+        rounds=100,
+        devices={"count": 10, "byzantine": 3},
+        problem={"kind": "softmax-regression"},
+        coding=None,
+        estimator={"kind": "byz-dm21"},
+        compressor={"kind": "top-k", "keep": 0.1},
+        step={"learning_rate": 0.5},
+        evaluation={"every": 100},
+        audit={},
+    )
+
+    assert (finish(Simulation(prepared))[-1].metrics["accuracy"] or 0) > 0.88
+
+
+@pytest.mark.parametrize(("reassign", "counts"), [("true", [3] * 5), ("false", [5, 0, 5, 0, 5])])
+def test_gives_fixed_subsets_to_the_others_in_turns(reassign: str, counts: list[int]) -> None:
+    prepared = audited("audit.per_round=5", f"audit.reassign={reassign}", coding=FIXED, rounds=7)
+    first = Simulation(prepared)
+    for _ in range(2):
+        first.record(first.run_round())
+
+    for simulation in (Simulation(prepared, snapshot=first.snapshot()), first):
+        plans = [simulation.run_round().opened.plan for _ in range(5)]
+        subsets = [plan.task_subsets(prepared.experiment.coding)[[0, 2, 4]] for plan in plans]
+        assert np.bincount(np.ravel(subsets)).tolist() == counts
+
+
 def test_draws_participants_among_the_others() -> None:
     simulation = Simulation(audited("devices.per_round=4", "devices.quorum=4", "audit.per_round=4"))
 
@@ -173,7 +218,9 @@ class TestTheTable:
         assert not run_warnings(prepared)
 
     def test_warns_of_the_plain_mean_and_of_lost_data(self) -> None:
-        clip, data = run_warnings(audited(aggregator={"kind": "mean"}, coding={"tasks": "fixed"}))
+        clip, data = run_warnings(
+            audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
+        )
 
         assert "no clipping" in clip
         assert "trained without it" in data
