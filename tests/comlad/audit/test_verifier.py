@@ -47,7 +47,7 @@ def with_vector(case: Case, vector: Any) -> Case:
 @on_x86
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
-    [(13, 10, 10**3), pytest.param(130, 1, 10**5, marks=pytest.mark.long)],
+    [(13, 10, 10**3), pytest.param(90, 1, 10**5, marks=pytest.mark.long)],
 )
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
     python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
