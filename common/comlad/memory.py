@@ -32,6 +32,8 @@ _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
 
 # The largest block that malloc can keep for later. `recycled` keeps larger ones, by their size.
 _MAX_KEPT_BYTES = 2**25
+# So that a model and a message with a dense vector can take each other's block.
+_SLACK_BYTES = 2**16
 _unused: dict[int, list[NDArray[np.uint8]]] = {}
 
 # Smaller buffers are not worth a file.
@@ -70,13 +72,16 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
     if size < _MAX_KEPT_BYTES:
         return np.empty(length, dtype)
     try:
-        block = _unused[size].pop()
-    except LookupError:
+        fitting = [
+            each for own, each in [*_unused.items()] if size <= own <= size + 2 * _SLACK_BYTES
+        ]
+        block = max(fitting, key=len, default=[]).pop()
+    except IndexError:
         _unused.clear()  # so that blocks of other sizes do not pile up
-        block = np.empty(size, np.uint8)
+        block = np.empty(size + _SLACK_BYTES, np.uint8)
     # Through a memoryview, or numpy would let views refer to the block and not to the vector.
-    vector: NDArray[Any] = np.frombuffer(block.data, dtype)
-    weakref.finalize(vector, lambda: _unused.setdefault(size, []).append(block))
+    vector: NDArray[Any] = np.frombuffer(block.data, dtype, length)
+    weakref.finalize(vector, lambda: _unused.setdefault(len(block), []).append(block))
     return vector
 
 

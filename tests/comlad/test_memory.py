@@ -21,7 +21,10 @@ def run(program: str) -> float:
     return float(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
 
 
-def test_memory_is_recycled_only_when_no_view_of_it_is_left() -> None:
+def test_memory_is_recycled_only_when_no_view_of_it_is_left(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad.memory._unused", {})
     first = recycled(2**23, np.float32)
     first[0], address = 7, first.ctypes.data
     views = [first[1:][1:], np.frombuffer(first[1:].view(np.uint8).data[4:].toreadonly(), "<f4")]
@@ -33,7 +36,7 @@ def test_memory_is_recycled_only_when_no_view_of_it_is_left() -> None:
         views.pop()
 
     assert address not in [other.ctypes.data for other in others]
-    assert recycled(2**23, np.float32)[0] == 7
+    assert recycled(2**23 + 50, np.float32)[0] == 7
 
 
 @pytest.fixture

@@ -4,10 +4,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from bench.cluster import run
 from cluster import PATIENCE_S
 from parity import compare_engines
 
 from comlad.experiment import prepare, read_experiment
+from comlad.runs import model_sha256
+from comlad.session import simulate
 
 pytestmark = pytest.mark.integration
 
@@ -31,3 +34,21 @@ def test_both_engines_give_the_same_model_and_bytes(tmp_path: Path) -> None:
     # Chunks add a thousandth at most.
     for layers in summary["bytes"].values():
         assert layers["payload"] < layers["message"] < 1.001 * layers["payload"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"compressor": {"kind": "qsgd", "levels": 4}},
+        {"aggregator": {"kind": "geometric-median"}},
+    ],
+    ids=["as received", "decoded", "as a matrix"],
+)
+def test_replies_in_files_give_the_same_model(changes: dict[str, Any], tmp_path: Path) -> None:
+    *_, (state, _) = simulate(prepare(read_experiment(EXPERIMENT | changes)))
+
+    summary = run(EXPERIMENT | changes, 3, options=("--spool", str(tmp_path)))
+
+    assert summary["model_sha256"] == model_sha256(state.model)
