@@ -82,7 +82,7 @@ def _time_ratios(name: str) -> Iterator[tuple[Cell, ...]]:
         without, audited = 1000 * np.median(seconds, axis=0) / tables["rounds"]
         ratios = seconds[:, 1] / seconds[:, 0]
         spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
-        yield f"{name}, {engine}", without, audited, median(ratios), spread
+        yield f"{name}, {engine}", float(without), float(audited), float(median(ratios)), spread
 
 
 def rounds_until_all_are_out(
