@@ -124,6 +124,7 @@ def _experiment(devices: int, dimension: int) -> _Tables:
 def _two_bits(sparsifier: _Tables | None) -> _Tables:
     quantizer = {"kind": "chunk-quantization", "values": 2}
     return {
+        "rounds": 17,  # devices check their copy of the model in one of 16
         "compressor": quantizer if sparsifier is None else [sparsifier, quantizer],
         "estimator": {"kind": "plain", "biased": True},
         "downlink": {"bits": 2},
@@ -147,16 +148,7 @@ def _compare(devices: int, dimension: int, more: _Tables) -> tuple[float, ...]:
 def _seconds_of_build(python: Path, tables: _Tables) -> float:
     with TemporaryDirectory() as directory:
         Path(directory, "large.toml").write_text(tomli_w.dumps(tables))
-        words = [
-            "run",
-            "large.toml",
-            "--engine",
-            "processes",
-            "--checkpoint-every",
-            "0",
-            "--out",
-            "out",
-        ]
+        words = ["run", "large.toml", "--engine", "processes", "--out", "out"]
         command = [str(python.absolute().with_name("comlad")), *words]
-        subprocess.run(command, cwd=directory, check=True, capture_output=True)
+        subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL)
         return mean(round_seconds(Path(directory, "out"))[1:])

@@ -20,6 +20,7 @@ __all__ = [
     "recycled",
     "release",
     "reserve",
+    "share_freed_memory",
     "skip_collection_at_exit",
     "spool_to",
     "spooled",
@@ -28,7 +29,7 @@ __all__ = [
 logger = logging.getLogger(__name__)
 
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
-_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
+_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
 
 # The largest block that malloc can keep for later. `recycled` keeps larger ones, by their size.
 _MAX_KEPT_BYTES = 2**25
@@ -135,6 +136,14 @@ def keep_freed_memory() -> None:
     _set(_MMAP_THRESHOLD, _MAX_KEPT_BYTES)
     _set(_TRIM_THRESHOLD, 2**30)
     _set(_TOP_PAD, 2**26)
+
+
+def share_freed_memory() -> None:
+    """Let threads that start later use the heaps that there are.
+
+    Otherwise each thread of gRPC keeps buffers of its own: 100 MB with four long replies a round.
+    """
+    _set(_ARENA_MAX, 1)
 
 
 def _set(parameter: int, value: int) -> None:

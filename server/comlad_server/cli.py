@@ -16,6 +16,7 @@ from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
     SIMULATED,
     Experiment,
+    Prepared,
     describe_participants,
     prepare,
     read_experiment_file,
@@ -23,11 +24,14 @@ from comlad.experiment import (
 )
 from comlad.grpc_settings import add_keepalive_option, configure_grpc
 from comlad.logs import add_log_options, report_error, start_logging
-from comlad.memory import keep_freed_memory, skip_collection_at_exit, spool_to
+from comlad.memory import keep_freed_memory, share_freed_memory, skip_collection_at_exit, spool_to
 
 __all__ = ["main"]
 
 logger = logging.getLogger(__name__)
+
+# The number of coordinates from which the buffers of messages take much memory.
+_LARGE = 2**19
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -75,7 +79,7 @@ def main(arguments: list[str] | None = None) -> None:
         for line in prepared.describe_privacy():
             logger.log(logging.WARNING if line == SIMULATED else logging.INFO, "privacy: %s", line)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
-        _set_memory(options.spool)
+        _set_memory(prepared, options.spool)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run_program(prepared, server_options))
     except KeyboardInterrupt:  # before it listens
@@ -92,13 +96,15 @@ def main(arguments: list[str] | None = None) -> None:
         sys.exit(1)
 
 
-def _set_memory(spool: Path | None) -> None:
+def _set_memory(prepared: Prepared, spool: Path | None) -> None:
     """Choose between time and memory for large replies and for freed arrays."""
     try:
         spool_to(spool)
     except OSError as error:
         raise ConfigError(f"--spool {spool}: cannot write there ({error})") from error
     keep_freed_memory()
+    if prepared.width >= _LARGE:
+        share_freed_memory()
 
 
 def _with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
