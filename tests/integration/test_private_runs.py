@@ -62,6 +62,8 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
             for kind in sorted(ESTIMATORS.builtin.keys() - PRIVATE_ESTIMATORS)
         ),
         ("local.optimizer={kind='adamw',learning_rate=0.1}", "several gradients"),
+        ("problem={kind='language-model',model='x',data='x.txt'}", "nothing bounds"),
+        ("exchange={} local.optimizer={kind='adamw',learning_rate=0.1}", "with [privacy]"),
         ("audit={}", "secret noise"),
         ("problem={kind='quadratic'}", "nothing bounds"),
         ("problem={kind='least-squares'}", "the server has the data"),
@@ -125,6 +127,14 @@ def test_simulated_noise_has_the_same_bits_on_a_network(tmp_path: Path, changes:
     summary = compare_engines(simulated(tmp_path, *changes.split()), tmp_path, 1)
 
     assert (summary["privacy"]["mode"], summary["privacy"]["against"]) == ("simulated", "nobody")
+
+
+def test_devices_get_the_scales_of_the_servers_samples(tmp_path: Path) -> None:
+    test = write_records(tmp_path).format(device=0)
+
+    compare_engines(
+        simulated(tmp_path, f"problem.test={test}", "problem.standardise=test"), tmp_path, 2
+    )
 
 
 def test_the_server_refuses_a_device_without_noise(

@@ -352,6 +352,8 @@ def _component(family: Registry[T], part: T) -> pb.Component:
     unused = () if is_on_devices(part) else getattr(part, "SERVER_ONLY", ())
     for name in (*unused, *getattr(part, "EVALUATION_KEYS", ())):
         table.pop(name, None)
+    if table.get("standardise") == "test":  # devices get the scales, but not the key test
+        table["standardise"] = True
     table, digests = without_directories(table)
     return pb.Component(
         kind=table.pop("kind"),
