@@ -95,3 +95,30 @@ def loss_of_numbers(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tenso
 
 def failing_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return outputs @ targets
+
+
+def mixes_samples() -> nn.Module:
+    module = linear()
+    module.register_forward_pre_hook(lambda _, inputs: inputs[0] + inputs[0].sum(0))
+    return module
+
+
+def in_place() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 5), nn.ReLU(inplace=True), nn.Linear(5, 3))
+
+
+def strided() -> nn.Module:
+    convolution = nn.Conv2d(1, 2, 3, stride=2, padding=2, dilation=2, bias=False)
+    return nn.Sequential(convolution, nn.Tanh(), nn.Flatten(), nn.Linear(32, 3))
+
+
+def looks_up() -> nn.Module:
+    module = nn.Sequential(nn.Embedding(4, 2), nn.Dropout(), nn.Flatten(), nn.Linear(128, 3))
+    module.register_forward_pre_hook(lambda _, inputs: inputs[0].long())
+    return module
+
+
+def branches() -> nn.Module:
+    module = linear()
+    module.register_forward_pre_hook(lambda _, inputs: -inputs[0] if inputs[0].sum() < 0 else None)
+    return module

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Mapping
 from copy import copy
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Self
 
 import numpy as np
@@ -16,8 +16,16 @@ from comlad.errors import ConfigError
 from comlad.problems._linear_models import class_count, class_weights
 from comlad.problems._protocol import Vector
 from comlad.problems._scores import scores
+from comlad.problems._torch_clipping import SampleClipper
 from comlad.problems._torch_modules import LOSSES, MODULES, weighted_cross_entropy
-from comlad.problems._torch_network import Forward, Replica, first_line, looks_up_codes
+from comlad.problems._torch_network import (
+    Forward,
+    Replica,
+    checksum,
+    draw,
+    first_line,
+    looks_up_codes,
+)
 from comlad.problems._torch_objective import P, TorchObjective
 
 # Those of an image: up to red, green, blue and opacity.
@@ -46,7 +54,32 @@ class LabelObjective(TorchObjective[P]):
         if self._classes and (weights := class_weights(data.train, self._classes)) is not None:
             self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
         # Two samples, since a module may mistake one for a sample without a batch.
-        self._start(self.features[[0, -1]], labels[[0, -1]])
+        example = self.features[[0, -1]], labels[[0, -1]]
+        # With a ledger no error may depend on the values of a sample.
+        self._start(*(self._zeros() if "is_empty" in data.train else example))
+
+    def clipped_gradients(
+        self, model: Vector, subsets: NDArray[np.intp], clips: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        clipper, result = self._clipper, np.zeros((len(subsets), self.dimension))
+
+        def compute(row: int, replica: Replica) -> None:
+            subset, device = int(subsets[row]), self._network.device
+            members = self._starts[subset] + np.arange(self.sizes[subset])
+            for start in range(0, len(members), clipper.chunk):
+                own = members[start : start + clipper.chunk]
+                batch = self._batch(self.features[own], self.labels[own], device)
+                total = partial(
+                    clipper.clipped_sum, replica.module, *batch, torch.tensor(clips[own])
+                )
+                if self.draws_randomly:
+                    # For each chunk, or a sample that fails would shift the later ones' dropout.
+                    seed = checksum(replica.parameters) + 1_000_003 * subset + start
+                    total = partial(draw, seed % 2**64, device, total, self._inner_threads)
+                result[row] += total().numpy()
+
+        list(self._map(compute, len(subsets), model, training=True))
+        return result
 
     def with_flipped_labels(self) -> Self:
         flipped = copy(self)
@@ -90,6 +123,31 @@ class LabelObjective(TorchObjective[P]):
                 requirement = f"must accept {description} ({first_line(error)})"
                 raise invalid("model", self._problem.model, requirement) from error
 
+    @cached_property
+    def _clipper(self) -> SampleClipper:
+        network, problem = self._network, self._problem
+        right = "must be float32 with [privacy]: shorter types round too coarsely to clip"
+        require(not self.has_short_floats, "model", problem.model, right)
+        right = "must be 'cpu' with [privacy]: on a GPU one sample's error can end the process"
+        require(network.device.type == "cpu", "device", problem.device, right)
+        example = self._batch(*self._zeros(), network.device)
+        with network.replica(network.values(network.initial(0)), training=True) as replica:
+            make = partial(SampleClipper, replica.module, self._loss, *example, problem.micro_batch)
+            try:
+                return draw(0, network.device, make)
+            except Exception as error:
+                right = "must work on single samples under torch.func.vmap with [privacy]"
+                raise invalid("model", problem.model, f"{right} ({first_line(error)})") from error
+
+    def _zeros(self) -> tuple[NDArray[Any], NDArray[Any]]:
+        """The features and labels of two made-up samples."""
+        return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
+
+    def _batch(self, features: NDArray[Any], labels: NDArray[Any], device: Any) -> tuple[Any, Any]:
+        """Samples as inputs and targets."""
+        kind = torch.float32 if self._classes is None else torch.int64
+        return _inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
+
     def _predicts(self) -> bool:
         shape = self._network.output_shape
         if self._classes:
@@ -109,9 +167,8 @@ class LabelObjective(TorchObjective[P]):
     def _forward(
         self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
     ) -> Forward:
-        outputs = self._logits(module, _inputs(features, device))
-        kind = torch.float32 if self._classes is None else torch.int64
-        targets = torch.tensor(labels, device=device, dtype=kind)
+        inputs, targets = self._batch(features, labels, device)
+        outputs = self._logits(module, inputs)
         return Forward(outputs, targets, partial(self._loss, outputs, targets))
 
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:

@@ -1,0 +1,193 @@
+"""Clip the gradients of single samples in a neural network.
+
+Any module is run on each sample alone, by `torch.func.vmap`, so that no layer can mix samples. A
+plain sequence of known layers cannot do that anyway, and takes one pass over the whole batch: in a
+linear layer the length of a sample's gradient is a product of two (Goodfellow, arXiv 1510.01799).
+"""
+
+import logging
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.func import functional_call, grad, vmap
+
+logger = logging.getLogger(__name__)
+
+# They have no parameters, and treat each sample by itself.
+_SAMPLE_WISE = (
+    *(nn.ELU, nn.GELU, nn.LeakyReLU, nn.ReLU, nn.Sigmoid, nn.SiLU, nn.Tanh),
+    *(nn.AvgPool2d, nn.MaxPool2d, nn.Dropout, nn.Identity),
+)
+# The dimensions of the input with which a layer takes the first one for the batch.
+_DIMENSIONS = {nn.Linear: 2, nn.Conv2d: 4}
+# Numbers of all samples' gradients that exist at a time.
+_MAX_NUMBERS = 2**23
+# Added to a length in float32: more than its squares can have lost by underflow.
+_UNDERFLOW = 1e-14
+# A longer gradient counts as infinite, since its factor would underflow.
+_MAX_LENGTH = 1e30
+
+
+class _Gradients(NamedTuple):
+    """A parameter's gradient for each sample: `rows[j]`, or its outer product with `inputs[j]`."""
+
+    rows: Any
+    inputs: Any = None
+
+
+class SampleClipper:
+    """Sums the clipped gradients of a module's samples.
+
+    Args:
+        module: In training mode. Copies of it are passed to `clipped_sum`.
+        loss: The mean loss of a batch, given outputs and targets.
+        inputs: A batch of made-up samples; any error of PyTorch on them is raised.
+        targets: Theirs.
+        most: A limit for `chunk`.
+
+    Attributes:
+        chunk: The number of samples to pass at a time.
+    """
+
+    def __init__(
+        self,
+        module: Any,
+        loss: Callable[[Any, Any], Any],
+        inputs: Any,
+        targets: Any,
+        most: int | None,
+    ) -> None:
+        self._loss, self._has_warned = loss, False
+        is_plain = _is_plain_sequence(module, inputs)
+        self._gradients = self._by_layers if is_plain else self._each_alone
+        numbers = sum(each.rows.shape[1] for each in self._gradients(module, inputs, targets))
+        is_perceptron = is_plain and nn.Conv2d not in map(type, module)
+        fitting = max(1, min(512 if is_perceptron else 64, _MAX_NUMBERS // numbers))
+        self.chunk: int = min(fitting, most or fitting)
+
+    def clipped_sum(self, module: Any, inputs: Any, targets: Any, clips: Any) -> Any:
+        """The flat sum over B samples, each cut to its length in `clips`; 0 if all of them fail.
+
+        A sample on which the module raises an error adds nothing, and changes no other's gradient.
+        """
+        draws = torch.get_rng_state()
+        try:
+            return _sum(self._gradients(module, inputs, targets), clips)
+        except Exception as error:
+            if not self._has_warned:
+                logger.warning("samples on which the model fails add nothing (%s)", error)
+            self._has_warned = True
+        alone = zip(inputs.split(1), targets.split(1), strict=True)
+        works = torch.tensor([self._works(module, *sample) for sample in alone])
+        if not works.any():
+            return torch.zeros(1)
+        # The others keep their positions, on which rounding and dropout depend.
+        chosen = torch.where(works, torch.arange(len(works)), works.int().argmax())
+        torch.set_rng_state(draws)
+        return _sum(self._gradients(module, inputs[chosen], targets[chosen]), clips * works)
+
+    def _works(self, module: Any, inputs: Any, targets: Any) -> bool:
+        try:
+            self._gradients(module, inputs, targets)
+        except Exception:
+            return False
+        return True
+
+    def _each_alone(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
+        def loss(parameters: Any, sample: Any, target: Any) -> Any:
+            return self._loss(functional_call(module, parameters, sample[None]), target[None])
+
+        trained = {name: p.detach() for name, p in module.named_parameters() if p.requires_grad}
+        # A copy, which a layer may change in place.
+        found = vmap(grad(loss), (None, 0, 0), randomness="different")(
+            trained, inputs.clone(), targets
+        )
+        return [_Gradients(found[name].reshape(len(inputs), -1)) for name in trained]
+
+    def _by_layers(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
+        passed, outputs = [], []
+        for layer in module:
+            before, inputs = inputs, layer(inputs)
+            if type(layer) in _DIMENSIONS:
+                passed.append((layer, before.detach()))
+                outputs.append(inputs)
+        total = vmap(self._loss)(inputs[:, None], targets[:, None]).sum()
+        gradients = []
+        for (layer, before), after in zip(passed, torch.autograd.grad(total, outputs), strict=True):
+            if type(layer) is nn.Linear:
+                weight, bias = _Gradients(after, before), after
+            else:
+                weight, bias = (
+                    _Gradients(_kernel_gradients(layer, before, after)),
+                    after.sum((2, 3)),
+                )
+            gradients += [weight] if layer.bias is None else [weight, _Gradients(bias)]
+        return gradients
+
+
+def _sum(gradients: list[_Gradients], clips: Any) -> Any:
+    """The flat sum of clipped gradients."""
+    parts = [
+        _lengths(rows) * (1 if inputs is None else _lengths(inputs)) for rows, inputs in gradients
+    ]
+    lengths = torch.linalg.vector_norm(torch.stack(parts), dim=0)
+    is_finite = (lengths < _MAX_LENGTH)[:, None]
+    factors = (clips / lengths).clamp(max=1).float()[:, None]
+    are_finite = bool(is_finite.all())
+
+    def finite(rows: Any) -> Any:
+        return rows if are_finite else rows.where(is_finite, 0)
+
+    sums = [
+        finite(factors).T @ finite(rows)
+        if inputs is None
+        else finite(rows * factors).T @ finite(inputs)
+        for rows, inputs in gradients
+    ]
+    return torch.cat([each.flatten() for each in sums])
+
+
+def _lengths(rows: Any) -> Any:
+    return rows.square().sum(1).double().sqrt() + _UNDERFLOW
+
+
+def _kernel_gradients(layer: Any, inputs: Any, derivatives: Any) -> Any:
+    """Each sample's gradient of a convolution's weight, shape (B, numbers of the weight)."""
+    patches = nn.functional.unfold(
+        inputs, layer.kernel_size, layer.dilation, layer.padding, layer.stride
+    )
+    return torch.bmm(derivatives.flatten(2), patches.transpose(1, 2)).flatten(1)
+
+
+def _is_plain_sequence(module: Any, inputs: Any) -> bool:
+    """Check for known, unchanged layers, whose parameters are all trained and used once."""
+    if type(module) is not nn.Sequential or any(map(_is_changed, module.modules())):
+        return False
+    used = []
+    for layer in module:
+        if not _is_known(layer, inputs.ndim):
+            return False
+        if type(layer) in _DIMENSIONS:
+            used += [p for p in (layer.weight, layer.bias) if p is not None]
+        inputs = layer(inputs)
+    return [*map(id, used)] == [id(p) for p in module.parameters() if p.requires_grad]
+
+
+def _is_changed(layer: Any) -> bool:
+    """Check for hooks, or a replaced method."""
+    return any(value for name, value in vars(layer).items() if name.endswith(("_hooks", "forward")))
+
+
+def _is_known(layer: Any, dimensions: int) -> bool:
+    kind = type(layer)
+    if kind is nn.Conv2d and (
+        layer.groups > 1 or layer.padding_mode != "zeros" or isinstance(layer.padding, str)
+    ):
+        return False
+    if kind in (nn.Flatten, nn.Unflatten):
+        return bool((layer.start_dim if kind is nn.Flatten else layer.dim) == 1)
+    if kind in _SAMPLE_WISE:
+        return not getattr(layer, "inplace", False)
+    return _DIMENSIONS.get(kind) == dimensions
