@@ -14,7 +14,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from bench.page import Topic
-from bench.timing import median_seconds, medians
+from bench.timing import median_seconds
 from comlad.datasets import Data
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import Torch
@@ -42,16 +42,16 @@ _RUN: dict[str, Any] = {
 
 def measure(quick: bool) -> Topic:
     """Compare simulated and protected runs with plain ones, and gradients of networks."""
-    rounds, repeat = (100, 1) if quick else (200, 2)
+    rounds = 100 if quick else 300
     sides = [_RUN | {"rounds": rounds} | more for more in ({}, {"privacy": {"epsilon": 8}})]
     in_process = [partial(_run_in_process, prepare(read_experiment(side))) for side in sides]
     seconds = {
-        "simulated, in one process": np.divide(median_seconds(in_process, 5), rounds).tolist(),
-        "protected, over gRPC": medians(lambda: map(_round_over_grpc, sides), repeat),
+        "simulated, in one process": np.divide(median_seconds(in_process, 3), rounds).tolist(),
+        "protected, over gRPC": [*map(_round_over_grpc, sides)],
     }
     if not quick and find_spec("torch"):
         with threadpool_limits(1):
-            seconds |= {name: median_seconds([*_gradients(name)], 5) for name in ("mlp", "cnn")}
+            seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
     rows = [(name, 1e3 * bare, 1e3 * own, own / bare) for name, (bare, own) in seconds.items()]
     return Topic("Privacy", _TEXT, ("", "ms without", "ms with", "times as long"), rows)
 
