@@ -1,7 +1,8 @@
 """`comlad split`: data of a server's as files of devices, to try data that stays on devices."""
 
 import csv
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping
 from io import BytesIO, StringIO
 from pathlib import Path
 from typing import Any
@@ -9,20 +10,23 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import load_parts, read_fields, require, with_assignments
-from comlad.datasets import Arrays, SampleData
+from comlad.config import load_parts, read_fields, require, unknown, with_assignments
+from comlad.datasets import Arrays, SampleData, read_text
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
 
 __all__ = ["split_data"]
 
 _MAX_CLASSES = 20  # whose numbers of samples are shown
+_LIBSVM = re.compile(
+    rb"\s*(#.*\s+)*[-+.\d]+( +qid:\d+)?\s+\d+:[-+.\deE]+(\s+\d+:|\s*$)", re.MULTILINE
+)
 
 
 def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -> str:
     """Write held-out samples and a subset for each device; existing files are replaced.
 
-    Sources with columns become .csv files, others .npz files.
+    Sources with columns become .csv files, a text .txt files, others .npz files.
 
     Args:
         data: The source, as in the key `data` of [problem].
@@ -36,6 +40,8 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
         ConfigError: The data cannot be read or split like this, or a file cannot be written.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
+    if _is_text(Path(data)):
+        return _split_text(data, devices, with_assignments({}, assignments), out)
     table = load_parts(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(SampleData, {"standardise": False, **table})
     samples = problem.read()
@@ -54,13 +60,43 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
         else:
             path = out / f"{name}.csv"
             written = _table([*samples.columns, problem.label], arrays).encode()
-        try:
-            out.mkdir(parents=True, exist_ok=True)
-            write_bytes(path, written, 0o644)
-        except OSError as error:
-            raise ConfigError(f"--out: {path} cannot be written ({error})") from error
+        _write(path, written)
         lines.append(f"{path}: {_describe(arrays['labels'])}")
     return "\n".join(lines)
+
+
+def _is_text(path: Path) -> bool:
+    if path.suffix not in (".txt", ".md", ".rst") or not path.is_file():
+        return False
+    with path.open("rb") as file:  # data sets for LIBSVM are often named .txt, too
+        return not _LIBSVM.match(file.read(4096))
+
+
+def _split_text(data: str, devices: int, keys: Mapping[str, Any], out: Path) -> str:
+    """Give each device a consecutive part of a text, and hold out the last lines of each part."""
+    for key in keys.keys() - {"held_out"}:
+        raise unknown("key for a text", key, ["held_out"])
+    fraction = read_fields(SampleData, keys).held_out_fraction
+    lines = "".join(read_text(data)).splitlines(keepends=True)
+    requirement = f"must be at most half of the text's {len(lines)} lines"
+    require(2 * devices <= len(lines), "--devices", devices, requirement)
+    texts = {"held-out": ""}
+    for device in range(devices):
+        part = lines[len(lines) * device // devices : len(lines) * (device + 1) // devices]
+        count = min(max(round(fraction * len(part)), 1), len(part) - 1)
+        texts[f"device-{device}"] = "".join(part[:-count])
+        texts["held-out"] += "".join(part[-count:])
+    for name, text in texts.items():
+        _write(out / f"{name}.txt", text.encode())
+    return "\n".join(f"{out / name}.txt: {len(text):,} characters" for name, text in texts.items())
+
+
+def _write(path: Path, contents: bytes) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_bytes(path, contents, 0o644)
+    except OSError as error:
+        raise ConfigError(f"--out: {path} cannot be written ({error})") from error
 
 
 def _table(header: list[str], arrays: Arrays) -> str:

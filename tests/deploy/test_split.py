@@ -111,3 +111,18 @@ def test_refuses_what_cannot_be_split(
 
     assert str(caught.value).startswith(message)
     assert not list(tmp_path.iterdir())
+
+
+def test_splits_a_text_into_consecutive_parts(tmp_path: Path) -> None:
+    (tmp_path / "all.txt").write_text("a\nb\nc\nd\ne\nf\n")
+
+    split_data(str(tmp_path / "all.txt"), 2, ["held_out=0.3"], tmp_path)
+
+    texts = [(tmp_path / f"{x}.txt").read_text() for x in ("device-0", "device-1", "held-out")]
+    assert texts == ["a\nb\n", "d\ne\n", "c\nf\n"]
+
+
+def test_takes_no_libsvm_file_for_a_text(tmp_path: Path) -> None:
+    (tmp_path / "all.txt").write_text("+1 1:0.5 3:1\n-1 2:1\n" * 5)
+
+    assert "device-1.npz" in split_data(str(tmp_path / "all.txt"), 2, ["split=iid"], tmp_path)

@@ -13,7 +13,7 @@ def add_split(add_parser: Callable[..., ArgumentParser]) -> None:
         'experiments with data = "devices". Prints how many samples of each class they have.',
     )
     add = parser.add_argument
-    add("data", help="breast-cancer, a .csv file, …: as the key data of [problem]")
+    add("data", help="breast-cancer, a .csv file, a text, …: as the key data of [problem]")
     add("--devices", type=int, required=True, metavar="N", help="number of devices")
     add(
         "--set",
