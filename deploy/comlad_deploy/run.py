@@ -23,6 +23,7 @@ from comlad.experiment import (
     run_warnings,
     with_device_data,
 )
+from comlad.problems import NeuralNetwork
 from comlad.runs import Attendance, check_steps
 from comlad_deploy.inprocess import has_large_device_states, run_inprocess
 from comlad_deploy.interrupts import defer_interrupts, run_until_signal
@@ -127,7 +128,8 @@ def run_file(
     if not as_json:
         _print_setting(prepared)
     with tracked(track, directory, hidden=as_json) as start_tracker:
-        with progress(experiment.name, experiment.rounds, hidden=as_json) as show:
+        is_slow = isinstance(experiment.problem, NeuralNetwork)
+        with progress(experiment.name, experiment.rounds, as_json, is_slow) as show:
 
             def watch(event: dict[str, Any]) -> None:
                 start_tracker()

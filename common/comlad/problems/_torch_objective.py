@@ -42,7 +42,7 @@ from comlad.problems._transformers import savable_part, save_whole
 T = TypeVar("T")
 P = TypeVar("P", bound=NeuralNetwork)
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("comlad.evaluation")  # `comlad run` shows it with its progress
 
 # The most samples that are computed at a time, and the most outputs of all layers for them.
 _MAX_CHUNK, _MAX_ACTIVATIONS = 128, 2**26
@@ -228,7 +228,7 @@ class TorchObjective(Objective, Generic[P]):
         results, every = [], math.ceil(_LOG_EVERY / self._activations / self._chunk)
         for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
             results.append(result)
-            if len(chunks) > every and i % every == 0:
+            if len(chunks) > every and (i % every == 0 or i == len(chunks) - 1):
                 logger.info("evaluated %d of %d samples", chunks[i].stop, len(labels))
         return results
 
