@@ -42,6 +42,15 @@ def frozen() -> nn.Module:
     return module
 
 
+def quantised() -> nn.Module:
+    """With frozen weights of 8 bits, and their scale in 16."""
+    module = linear()
+    module.codes = nn.Parameter(torch.eye(3, dtype=torch.int8), requires_grad=False)
+    module.register_buffer("scale", torch.ones(1, dtype=torch.float16))
+    module.register_forward_hook(lambda own, _, x: x @ (own.codes * own.scale).float())
+    return module
+
+
 def batch_norm() -> nn.Module:
     return nn.Sequential(nn.BatchNorm2d(1), nn.Flatten(), nn.Linear(64, 3))
 

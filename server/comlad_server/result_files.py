@@ -170,6 +170,8 @@ class Results:
             # A stop must not leave a part of the files, which might load with random weights.
             shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
             if objective.export(model, draft):
+                for weights in draft.glob("*.safetensors"):  # written for their owner alone
+                    shutil.copymode(self.directory / "rounds.jsonl", weights)
                 draft.rename(path)
                 return
         if arrays := objective.named_arrays(model):

@@ -7,6 +7,7 @@ configurations, vocabularies and safetensors are downloaded.
 import json
 import logging
 import re
+import sys
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import file_digest, sha256
@@ -116,7 +117,10 @@ def _contents_digest(path: Path, *_version: int) -> bytes:
 @lru_cache(16)
 def _downloaded(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
     from huggingface_hub import snapshot_download
+    from huggingface_hub.utils import disable_progress_bars
 
+    if not sys.stderr.isatty():
+        disable_progress_bars()
     for client in ("httpx", "httpx2"):  # they log each request
         logging.getLogger(client).setLevel(logging.WARNING)
     try:

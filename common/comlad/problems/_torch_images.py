@@ -93,9 +93,7 @@ class ImageObjective(LabelObjective[Vision]):
             if own is None:
                 (directory / _PROCESSOR).write_text(json.dumps(steps.to_json(), indent=2), "utf-8")
         elif own is not None:
-            from timm.models import save_for_hf
-
-            save_for_hf(module, directory, {"label_names": names}, safe_serialization=True)
+            _save_timm(module, names, directory)
         return directory.exists()
 
     def _build(self) -> Any:
@@ -117,6 +115,16 @@ class ImageObjective(LabelObjective[Vision]):
         if steps.moves_positions:
             options["interpolate_pos_encoding"] = True
         return super()._logits(module, steps(inputs), **options)
+
+
+def _save_timm(module: Any, names: list[str], directory: Path) -> None:
+    from timm.models import save_for_hf
+
+    save_for_hf(module, directory, {"label_names": names}, safe_serialization=True)
+    config = json.loads((file := directory / "config.json").read_bytes())
+    # The file has it twice, and transformers would pass both to timm.
+    config.get("model_args", {}).pop("num_classes", None)
+    file.write_text(json.dumps(config, indent=2), "utf-8")
 
 
 def _check_images(images: Any) -> None:

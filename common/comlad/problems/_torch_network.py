@@ -1,5 +1,6 @@
 """A PyTorch module as a function of a flat vector of parameters."""
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +18,8 @@ from comlad.errors import ConfigError
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._torch import EXTRA_MODULES, NeuralNetwork
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Tensors = Sequence[Any]
@@ -82,6 +85,8 @@ class Network:
         self.activations = 0
         module = draw(0, self.device, partial(self._examined, check))
         self.has_short_floats = any(x.dtype.itemsize < 4 for x in module.parameters())
+        for warning in _warnings(module):
+            logger.warning("%s: %s", self._name, warning)
         parameters = _trainable(module)
         self._shapes = [tuple(parameter.shape) for parameter in parameters]
         self.lengths = [parameter.numel() for parameter in parameters]
@@ -195,6 +200,15 @@ class Network:
                     "devices do not share: must be GroupNorm, or have track_running_stats=False"
                 )
                 raise invalid("model", self._name, requirement)
+
+
+def _warnings(module: Any) -> Iterator[str]:
+    is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
+    if is_old and any(x.is_cpu and x.dtype == torch.bfloat16 for x in module.parameters()):
+        yield 'bfloat16 can take ten times as long on this CPU as [problem] dtype = "float32"'
+    variances = [x for name, x in module.named_buffers() if name.endswith("running_var")]
+    if variances and all(bool((x == 1).all()) for x in variances):
+        yield "BatchNorm has no statistics and gets none: must be pretrained, or be GroupNorm"
 
 
 def has_embedding(model: str) -> bool:

@@ -1,6 +1,7 @@
 """Load, adapt and save models with transformers, peft and timm, each imported where it is used."""
 
 import warnings
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -102,7 +103,8 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as DEFAULTS
 
     layers = _adaptable_layers(module)
-    targets = lora.targets or DEFAULTS.get(getattr(_config(module), "model_type", None), "all")
+    architecture = getattr(getattr(module, "config", None), "model_type", None)
+    targets = lora.targets or DEFAULTS.get(architecture, "all")
     if targets == "all":
         targets = layers
     names = [f".{name}" for name, _ in module.named_modules()]
@@ -111,6 +113,11 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
         known = listed(sorted({name.rpartition(".")[2] for name in layers}))
         require(not lora.targets, "lora targets", unknown, f"must be layers, such as {known}")
         targets = layers
+    # Added to its weights, the adapter of a layer would change the layer that is tied to it, too.
+    named = dict(module.named_parameters(remove_duplicate=False))
+    uses, ends = Counter(map(id, named.values())), tuple(f".{x}.weight" for x in targets)
+    tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
+    require(not tied, "lora targets", list(targets), f"must not have tied weights: {listed(tied)}")
     config = peft.LoraConfig(
         r=lora.rank,
         lora_alpha=lora.alpha or 2 * lora.rank,
@@ -168,10 +175,6 @@ def _adaptable_layers(module: Any) -> list[str]:
         if isinstance(part, torch.nn.Linear | torch.nn.Conv2d) or type(part).__name__ == "Conv1D"
         if getattr(part, "groups", 1) == 1 and f"{name}.weight" not in head
     ]
-
-
-def _config(module: Any) -> Any:
-    return getattr(module, "config", None)
 
 
 @contextmanager

@@ -93,6 +93,7 @@ def test_result_loads_with_the_same_perplexity(keys: dict[str, Any]) -> None:
     assert perplexity < 0.97 * initial_metrics(**keys)["perplexity"]
     assert perplexity == pytest.approx(perplexity_of("out/fine-tuned"), rel=1e-5)
     (weights,) = Path("out").rglob("*.safetensors")
+    assert weights.stat().st_mode == Path("out/summary.json").stat().st_mode
     assert weights.name.startswith("adapter") == (keys == {"lora": LORA})
 
 
@@ -196,6 +197,7 @@ def test_model_inside_a_module_of_ones_own_is_saved_for_transformers() -> None:
         ({"length": 129}, "length = 129: must be at most 128"),
         ({"lora": {"rank": 0}}, "lora rank = 0: must be from 1"),
         ({"lora": {"targets": ["c_attn", "query"]}}, r"\['query'\]: must be layers, such as c_"),
+        ({"lora": {"targets": ["lm_head"]}}, "must not have tied weights: lm_head"),
         ({"model": "./none"}, "must be a directory that exists"),
         ({"model": f"{FILE}:gpt"}, "needs the key tokenizer"),
         ({"model": f"{FILE}:bert", "tokenizer": "base"}, "would learn to copy"),

@@ -169,6 +169,15 @@ class TestModule:
         loss = torch.nn.functional.cross_entropy(outputs, torch.tensor(data["labels"]))
         assert network.loss(x) == pytest.approx(float(loss.detach()), rel=1e-5)
 
+    def test_frozen_weights_keep_their_types_and_are_not_copied(self) -> None:
+        network = objective("quantised")._network
+        values = network.values(network.initial(0))
+
+        with network.replica(values, training=True) as one:
+            with network.replica(values, training=True) as two:
+                assert one.module.codes is two.module.codes
+                assert (two.module.codes.itemsize, two.module.scale.itemsize) == (1, 2)
+
     def test_frozen_and_tied_parameters_count_as_they_are_trained(self) -> None:
         assert objective("frozen").dimension == 4 * 3 + 3
         assert objective("tied").dimension == 64 * 64 + 2 * 64 + 64 * 3 + 3

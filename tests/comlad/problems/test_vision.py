@@ -8,14 +8,13 @@ import numpy as np
 import pytest
 from cluster import PATIENCE_S
 from parity import compare_engines, run_simulated
-from samples import fresh_rng
 
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment, with_device_data
 from comlad.prediction import load_model
 
 FILE = Path(__file__).parents[2] / "tiny_models.py"
-IMAGES = fresh_rng().integers(40, 216, size=(12, 8, 10, 3)).astype(np.uint8)
+IMAGES = np.random.default_rng(0).integers(40, 216, size=(12, 8, 10, 3)).astype(np.uint8)
 CLASSES = ["cat", "dog", "owl"]
 LORA = {"lora": {"rank": 2}}
 RESNET = "timm/resnet18.a1_in1k"
