@@ -3,7 +3,8 @@
 #   docker build -f deploy/docker/Dockerfile -t comlad:local .
 #
 # EXTRAS=lab,torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu gets its
-# small build without a GPU.
+# small build without a GPU. EXTRAS=lab,models adds transformers and peft, too; a read-only container
+# needs the model as a directory, or HF_HOME on a volume.
 #
 # The base can be any image with Python 3.11 or newer, venv and pip. pip's settings are build
 # arguments, which are in no layer of the final image.

@@ -125,8 +125,8 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="DIR",
-        help="directory of the Python files that the experiment names, if any; a file is run only "
-        "if it is the same as the server's; may be repeated",
+        help="directory of the Python files and the model's directory that the experiment names, "
+        "if any; a file is used only if it is the same as the server's; may be repeated",
     )
     parser.add_argument(
         "--state",
