@@ -315,7 +315,7 @@ class Client:
         if self._files is not None:
             after = self._files.stored(before, after)
         # Before sending: the server may accept a reply although the write fails here.
-        self._history.add(assignment, group, before, after, checkpoints)
+        self._history.add(assignment, group, before, after, checkpoints, payloads=payloads)
         if self._files is not None and after:
             self._files.save(self._history)
         if self._committed is not None:

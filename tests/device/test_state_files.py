@@ -2,6 +2,7 @@
 
 import errno
 import os
+import zlib
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace
@@ -21,19 +22,26 @@ from comlad_device._state_files import StateFiles
 PREPARED = prepare(read_experiment(exchanging("exchange.coordinates=all", "devices.count=1")))
 
 
-def replies(directory: Path, rounds: Iterable[int], run: str = "a run") -> list[bytes | None]:
-    """The replies of a new process, with a checkpoint after 2 rounds; None for a lost state."""
+def replies(
+    directory: Path, rounds: Iterable[int], run: str = "a run", last: bytes | None = None
+) -> list[bytes | None]:
+    """The replies of a new process, with a checkpoint after 2 rounds; None for a lost state.
+
+    `last` is the reply that the server has accepted before the first of these rounds.
+    """
     group, first = local_group(PREPARED), first_plan(PREPARED).assignment_for([0])
     sent: list[bytes | None] = []
     with closing(StateFiles(directory, run)) as files:
         history = files.load()
         for round in rounds:
-            assignment = replace(first, round=round, last_accepted=(LastAccepted(round),))
+            accepted = LastAccepted(round, zlib.crc32(last or b""))
+            assignment = replace(first, round=round, last_accepted=(accepted,))
             before, lost = history.states_before(assignment, group)
             (payload,), after = device_messages(group, assignment, before)
-            history.add(assignment, group, before, files.stored(before, after), [2])
+            after = files.stored(before, after)
+            history.add(assignment, group, before, after, [2], payloads=[payload])
             files.save(history)
-            sent.append(None if lost or payload is None else bytes(payload.value_bytes))
+            sent.append(last := None if lost or payload is None else bytes(payload.value_bytes))
     return sent
 
 
@@ -43,7 +51,7 @@ def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: An
     monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
     replies(tmp_path, range(8))
 
-    assert replies(tmp_path, range(round, 9)) == whole[round:]
+    assert replies(tmp_path, range(round, 9), last=whole[round - 1]) == whole[round:]
     assert None not in whole
 
 
@@ -54,16 +62,23 @@ def test_keeps_three_states_and_those_of_checkpoints(tmp_path: Path) -> None:
 
 
 def test_uses_no_state_of_another_run(tmp_path: Path) -> None:
-    replies(tmp_path, range(2))
+    _, last = replies(tmp_path, range(2))
 
-    assert replies(tmp_path, [2], "another run") == [None]
+    assert replies(tmp_path, [2], "another run", last) == [None]
+
+
+@pytest.mark.parametrize("round", [3, 2], ids=["latest", "earlier"])
+def test_uses_no_state_after_another_reply(round: int, tmp_path: Path) -> None:
+    replies(tmp_path, range(3))
+
+    assert replies(tmp_path, [round], last=b"of a run with another rule") == [None]
 
 
 def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
-    replies(tmp_path, range(2))
+    _, last = replies(tmp_path, range(2))
     os.truncate(next(tmp_path.glob("*/*.npy")), 130)
 
-    assert replies(tmp_path, [2]) == [None]
+    assert replies(tmp_path, [2], last=last) == [None]
     assert "damaged" in caplog.text
 
 

@@ -1,5 +1,6 @@
 """Devices with an optimizer on a network, and their state over restarts."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -100,3 +101,15 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
     assert checkpoint is not None
     assert not checkpoint.snapshot.device_states()
     assert not (tmp_path / "checkpoints" / "devices").exists()
+
+
+@pytest.mark.long
+def test_the_states_of_a_run_with_another_step_count_as_lost(tmp_path: Path) -> None:
+    file, out, other = write_experiment_file(tmp_path, exchanging()), tmp_path / "a", tmp_path / "b"
+    run_summary(file, out, "--per-process", 5)
+    run_summary(file, other, "--per-process", 5, "--set", "step.learning_rate=0.123")
+    shutil.copytree(other / "checkpoints/devices", out / "checkpoints/devices", dirs_exist_ok=True)
+
+    run_comlad("run", file, "--out", out, "--per-process", 5, "--resume", "--set", "rounds=12")
+
+    assert summary_in(out).get("lost_states") == dict.fromkeys("01234", 1)

@@ -6,11 +6,13 @@ before that reply. Therefore the server sends each device the round of its last 
 a checksum of the state after it, and device processes keep earlier states in a `StateHistory`.
 """
 
-from collections.abc import Callable, Collection, Mapping
+import zlib
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
+from comlad.compression import Payload
 from comlad.devices._group import DeviceGroup
 from comlad.estimators import Estimator, StateVectors, fingerprint
 from comlad.rounds import Assignment, LastAccepted, RoundPlan, ServerState
@@ -112,8 +114,8 @@ class _Entry(NamedTuple):
 
     Args:
         state: The state.
-        last_accepted: The reply to which the estimator state belongs. None: the device's latest, of
-            which it is not yet known whether it was accepted.
+        last_accepted: The reply to which the estimator state belongs. None: the device's latest,
+            if its checksum is the `fingerprint` of the state.
     """
 
     state: DeviceState
@@ -173,6 +175,8 @@ class StateHistory:
         before: DeviceStates,
         after: DeviceStates,
         checkpoints: Collection[int] = (),
+        *,
+        payloads: Sequence[Payload | None] = (),
     ) -> None:
         """Add the latest round, and drop states that are no longer needed.
 
@@ -182,7 +186,15 @@ class StateHistory:
             before: The states from `states_before`.
             after: The states after the replies.
             checkpoints: The rounds from which the server can resume, as it has told.
+            payloads: The replies, by slot; needed if the devices have an optimizer.
         """
+        replies = {}
+        if group.local.optimizer is not None:
+            replies = {
+                device: LastAccepted(assignment.round + 1, zlib.crc32(payload.value_bytes))
+                for device, payload in zip(group.devices, payloads, strict=True)
+                if payload is not None
+            }
         accepted = dict(zip(group.devices, assignment.last_accepted or (), strict=False))
         for device in after if assignment.slots is None else group.devices:
             old, state = before.get(device, NO_STATE), after.get(device, NO_STATE)
@@ -190,7 +202,7 @@ class StateHistory:
                 continue
             entries = self._entries.setdefault(device, {})
             entries[next(reversed(entries), 0)] = _Entry(old, accepted.get(device))
-            entries[assignment.round + 1] = _Entry(state)
+            entries[assignment.round + 1] = _Entry(state, replies.get(device))
             needed = set(list(entries)[-_NEWEST:])
             for round in checkpoints:
                 needed.add(max((first for first in entries if first <= round), default=0))
@@ -257,11 +269,11 @@ class StateHistory:
         if not accepted.next_round:
             return {}
         for next_round, entry in reversed(self._entries.get(device, {}).items()):
-            if entry.last_accepted is not None:
-                is_wanted = entry.last_accepted == accepted
-            else:
-                is_wanted = next_round == accepted.next_round
             state = entry.state.estimator
+            if entry.last_accepted is None:
+                is_wanted = next_round == accepted.next_round
+            elif (is_wanted := entry.last_accepted == accepted) and not estimator.replicated:
+                return state
             if is_wanted and fingerprint(state, estimator.replicated) == accepted.checksum:
                 return state
         reply, state = self._recovered.get(device, (None, {}))

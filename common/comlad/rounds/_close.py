@@ -134,6 +134,9 @@ class _Closing:
         is_direct = aggregates_messages(experiment.estimator)
         if is_direct and is_stateful(experiment.estimator):
             self.last_accepted |= dict.fromkeys(self._devices, LastAccepted(self._state.round + 1))
+            for device in self._replies.checksums.keys() & self._devices:
+                checksum = self._replies.checksums[device]
+                self.last_accepted[device] = LastAccepted(self._state.round + 1, checksum)
         if prepared.sparse_rule is not None:
             return self._apply_sparse_rule(prepared.sparse_rule)
         if self._replies.has_rows:

@@ -28,7 +28,8 @@ class LastAccepted(NamedTuple):
     Args:
         next_round: t + 1 if it was accepted in round t; 0 if there is none.
         checksum: `fingerprint` of the server's estimator state after that reply; the device
-            compares it with its own.
+            compares it with its own. With [local] optimizer the CRC-32 of the reply's values, since
+            the device's disk may have a state that another run has left after the same round.
     """
 
     next_round: int = 0

@@ -5,6 +5,7 @@ Both engines pass every reply to `Replies.accept`. Once the round closes, `close
 can read them so.
 """
 
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
@@ -42,6 +43,9 @@ class Replies:
         # Device id and reason of messages that were no first reply to this round.
         self.stray: list[tuple[int, str]] = []
         experiment = prepared.experiment
+        # By device id, for `LastAccepted`; only if devices have an optimizer.
+        self.checksums: dict[int, int] = {}
+        self._has_checksums = experiment.local.optimizer is not None
         # By device id. Some estimators send a few replies uncompressed.
         self.compressors = compressors_for(experiment.estimator, experiment.compressor, plan)
         self._width, self._dtype = prepared.width, prepared.dtype
@@ -80,6 +84,8 @@ class Replies:
         mask = mask_for(compressor, width, self.plan.mask_key(device)) if self._has_masks else None
         payload = compressor.read(value_bytes, index_bytes, width, mask)
         payload.check(width)
+        if self._has_checksums:
+            self.checksums[device] = zlib.crc32(value_bytes)
         floats, kept = payload.values, payload.indices
         # A wider type may overflow in the row. To search the bytes is faster than `all`.
         is_wider = floats.itemsize > self._dtype.itemsize
