@@ -1,7 +1,7 @@
 """`comlad compose`: the Docker Compose file of a server and N devices.
 
 Each device is a service of its own, not a replica, because each mounts only the volumes with
-its own key and data. The file works with both docker-compose 1.29 and `docker compose`.
+its own key, state and data. The file works with both docker-compose 1.29 and `docker compose`.
 """
 
 from comlad.config import require
@@ -178,7 +178,7 @@ _DEVICE = """\
   device-{device}:
     <<: *device
     command: [cluster-device, "{device}", "{count}"]
-    volumes: ["key-{device}:/keys:ro", ".:/experiment:ro"{data}]
+    volumes: ["key-{device}:/keys:ro", "state-{device}:/state", ".:/experiment:ro"{data}]
 """
 
 _VOLUMES = """\
@@ -211,7 +211,7 @@ def compose_file(count: int, own_data: bool = False) -> str:
         "keys": "\n".join(f"      - key-{device}:/keys/device-{device}" for device in devices),
         **dict.fromkeys(_OF_DATA, ""),
     }
-    volumes = [f"key-{device}" for device in devices]
+    volumes = [f"{kind}-{device}" for kind in ("key", "state") for device in devices]
     mounts = [""] * count
     if own_data:
         owners = ["server", *(f"device-{device}" for device in devices)]

@@ -144,52 +144,52 @@ services:
   device-0:
     <<: *device
     command: [cluster-device, "0", "10"]
-    volumes: ["key-0:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-0:/keys:ro", "state-0:/state", ".:/experiment:ro"]
 
   device-1:
     <<: *device
     command: [cluster-device, "1", "10"]
-    volumes: ["key-1:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-1:/keys:ro", "state-1:/state", ".:/experiment:ro"]
 
   device-2:
     <<: *device
     command: [cluster-device, "2", "10"]
-    volumes: ["key-2:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-2:/keys:ro", "state-2:/state", ".:/experiment:ro"]
 
   device-3:
     <<: *device
     command: [cluster-device, "3", "10"]
-    volumes: ["key-3:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-3:/keys:ro", "state-3:/state", ".:/experiment:ro"]
 
   device-4:
     <<: *device
     command: [cluster-device, "4", "10"]
-    volumes: ["key-4:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-4:/keys:ro", "state-4:/state", ".:/experiment:ro"]
 
   device-5:
     <<: *device
     command: [cluster-device, "5", "10"]
-    volumes: ["key-5:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-5:/keys:ro", "state-5:/state", ".:/experiment:ro"]
 
   device-6:
     <<: *device
     command: [cluster-device, "6", "10"]
-    volumes: ["key-6:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-6:/keys:ro", "state-6:/state", ".:/experiment:ro"]
 
   device-7:
     <<: *device
     command: [cluster-device, "7", "10"]
-    volumes: ["key-7:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-7:/keys:ro", "state-7:/state", ".:/experiment:ro"]
 
   device-8:
     <<: *device
     command: [cluster-device, "8", "10"]
-    volumes: ["key-8:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-8:/keys:ro", "state-8:/state", ".:/experiment:ro"]
 
   device-9:
     <<: *device
     command: [cluster-device, "9", "10"]
-    volumes: ["key-9:/keys:ro", ".:/experiment:ro"]
+    volumes: ["key-9:/keys:ro", "state-9:/state", ".:/experiment:ro"]
 
 networks:
   browser:
@@ -212,3 +212,13 @@ volumes:
   key-7:
   key-8:
   key-9:
+  state-0:
+  state-1:
+  state-2:
+  state-3:
+  state-4:
+  state-5:
+  state-6:
+  state-7:
+  state-8:
+  state-9:

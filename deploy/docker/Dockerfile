@@ -59,7 +59,7 @@ LABEL org.opencontainers.image.title="comlad" \
       org.opencontainers.image.licenses="Apache-2.0"
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /nonexistent \
       --shell /usr/sbin/nologin comlad \
- && install -d -o comlad -g comlad /results
+ && install -d -o comlad -g comlad /results /state
 COPY --from=build /opt/comlad /opt/comlad
 COPY deploy/docker/bin /usr/local/bin
 ENV PATH=/opt/comlad/bin:$PATH PYTHONUNBUFFERED=1 OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 \

@@ -56,6 +56,19 @@ def test_only_this_host_can_open_the_page() -> None:
     assert network == min(server["networks"]) != "default"
 
 
+def test_gives_each_device_a_volume_for_its_state() -> None:
+    services = read_compose(2)["services"]
+
+    states = [
+        (name, volume)
+        for name, service in services.items()
+        for volume in service["volumes"]
+        if volume.startswith("state-")
+    ]
+
+    assert states == [("device-0", "state-0:/state"), ("device-1", "state-1:/state")]
+
+
 def test_mounts_only_a_containers_own_key() -> None:
     services = read_compose(3)["services"]
 

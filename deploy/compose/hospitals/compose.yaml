@@ -173,27 +173,27 @@ services:
   device-0:
     <<: *device
     command: [cluster-device, "0", "5"]
-    volumes: ["key-0:/keys:ro", ".:/experiment:ro", "data-device-0:/data/device-0:ro"]
+    volumes: ["key-0:/keys:ro", "state-0:/state", ".:/experiment:ro", "data-device-0:/data/device-0:ro"]
 
   device-1:
     <<: *device
     command: [cluster-device, "1", "5"]
-    volumes: ["key-1:/keys:ro", ".:/experiment:ro", "data-device-1:/data/device-1:ro"]
+    volumes: ["key-1:/keys:ro", "state-1:/state", ".:/experiment:ro", "data-device-1:/data/device-1:ro"]
 
   device-2:
     <<: *device
     command: [cluster-device, "2", "5"]
-    volumes: ["key-2:/keys:ro", ".:/experiment:ro", "data-device-2:/data/device-2:ro"]
+    volumes: ["key-2:/keys:ro", "state-2:/state", ".:/experiment:ro", "data-device-2:/data/device-2:ro"]
 
   device-3:
     <<: *device
     command: [cluster-device, "3", "5"]
-    volumes: ["key-3:/keys:ro", ".:/experiment:ro", "data-device-3:/data/device-3:ro"]
+    volumes: ["key-3:/keys:ro", "state-3:/state", ".:/experiment:ro", "data-device-3:/data/device-3:ro"]
 
   device-4:
     <<: *device
     command: [cluster-device, "4", "5"]
-    volumes: ["key-4:/keys:ro", ".:/experiment:ro", "data-device-4:/data/device-4:ro"]
+    volumes: ["key-4:/keys:ro", "state-4:/state", ".:/experiment:ro", "data-device-4:/data/device-4:ro"]
 
 networks:
   browser:
@@ -211,6 +211,11 @@ volumes:
   key-2:
   key-3:
   key-4:
+  state-0:
+  state-1:
+  state-2:
+  state-3:
+  state-4:
   data-server:
   data-device-0:
   data-device-1:
