@@ -3,7 +3,7 @@
 import errno
 import os
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -23,9 +23,13 @@ PREPARED = prepare(read_experiment(exchanging("exchange.coordinates=all", "devic
 
 
 def replies(
-    directory: Path, rounds: Iterable[int], run: str = "a run", last: bytes | None = None
+    directory: Path,
+    rounds: Iterable[int],
+    run: str = "a run",
+    last: bytes | None = None,
+    checkpoints: Collection[int] = (2,),
 ) -> list[bytes | None]:
-    """The replies of a new process, with a checkpoint after 2 rounds; None for a lost state.
+    """The replies of a new process; None for a lost state.
 
     `last` is the reply that the server has accepted before the first of these rounds.
     """
@@ -39,7 +43,7 @@ def replies(
             before, lost = history.states_before(assignment, group)
             (payload,), after = device_messages(group, assignment, before)
             after = files.stored(before, after)
-            history.add(assignment, group, before, after, [2], payloads=[payload])
+            history.add(assignment, group, before, after, checkpoints, payloads=[payload])
             files.save(history)
             sent.append(last := None if lost or payload is None else bytes(payload.value_bytes))
     return sent
@@ -59,6 +63,12 @@ def test_keeps_three_states_and_those_of_checkpoints(tmp_path: Path) -> None:
     replies(tmp_path, range(9))
 
     assert len([*tmp_path.glob("*/*.npy")]) == 4 * 2  # the momentum and the number of rounds
+
+
+def test_keeps_few_states_if_the_server_names_many_checkpoints(tmp_path: Path) -> None:
+    replies(tmp_path, range(14), checkpoints=range(10))
+
+    assert len([*tmp_path.glob("*/*.npy")]) == (3 + 4) * 2
 
 
 def test_uses_no_state_of_another_run(tmp_path: Path) -> None:

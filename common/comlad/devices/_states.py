@@ -43,6 +43,8 @@ NO_STATE = DeviceState({}, {})
 # The states after the latest replies, and those before the last two rounds: the server may send
 # round r + 1 before it tells of a checkpoint of round r.
 _NEWEST = 3
+# The server keeps two. One that names every round would otherwise fill memory and disk.
+_MOST_CHECKPOINTS = 4
 
 # By device id; devices without a state are left out.
 DeviceStates = Mapping[int, DeviceState]
@@ -188,7 +190,7 @@ class StateHistory:
             checkpoints: The rounds from which the server can resume, as it has told.
             payloads: The replies, by slot; needed if the devices have an optimizer.
         """
-        replies = {}
+        checkpoints, replies = sorted(checkpoints)[-_MOST_CHECKPOINTS:], {}
         if group.local.optimizer is not None:
             replies = {
                 device: LastAccepted(assignment.round + 1, zlib.crc32(payload.value_bytes))
