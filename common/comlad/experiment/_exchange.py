@@ -6,6 +6,7 @@ docs/exchange.md gives the reasons for the defaults and refusals.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from math import ceil
 from typing import Any, Literal, Self
 
 from comlad.aggregation import AGGREGATORS, MeanOfSenders, NearestNeighborMixing
@@ -147,7 +148,11 @@ def _uplink(coordinates: str, keys: Table) -> Table:
         sparsifier["chunk"], quantizer["chunk"] = keys["chunk"], _TOP_K_VALUES_PER_SCALE
     stages = [sparsifier, quantizer] if values < 16 else [sparsifier]
     compressor = chain_compressors([COMPRESSORS.read(stage) for stage in stages])
-    sparsifier["keep"] = keep_for_bits(keys["bits"], compressor)
+    sparsifier["keep"] = keep = keep_for_bits(keys["bits"], compressor)
+    if coordinates == "top-k":
+        least = ceil(1 / keep)
+        right = f"must be at least {least} with bits = {keys['bits']}, for a value from each chunk"
+        require(keys["chunk"] >= least, "chunk", keys["chunk"], right)
     return {"estimator": estimator, "compressor": stages}
 
 

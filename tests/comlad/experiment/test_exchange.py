@@ -118,3 +118,11 @@ def test_warns_without_an_optimizer_too() -> None:
 
     assert "10 times as far" in rate
     assert "ef14 with local steps and a common mask" in mask
+
+
+def test_names_the_shortest_chunk_that_keeps_a_value() -> None:
+    top_k = "exchange.coordinates=top-k", "exchange.bits=0.156"
+
+    error = config_error(exchanging(*top_k, "exchange.chunk=16"))
+
+    assert error.startswith("[exchange] chunk = 16: must be at least 65 with bits = 0.156")
