@@ -273,3 +273,17 @@ def test_secret_noise_is_normal_and_independent(monkeypatch: pytest.MonkeyPatch)
     assert noise.std() == pytest.approx(1, abs=0.01)
     correlations = np.fft.irfft(np.abs(np.fft.rfft(noise)) ** 2, len(noise)) / len(noise)
     assert np.abs(correlations[1:]).max() < 0.02
+
+
+@pytest.mark.torch
+def test_stays_if_the_servers_scales_make_a_network_overflow(server: Hostile) -> None:
+    first = welcome(problem={"model": "mlp", "means": [30, 0], "deviations": [1e-30, 1]})
+    first.problem.kind, first.dimension = "torch", 502
+    first.downlink_bits, first.initial_key = 8, bytes(16)
+    round = round_of(0)
+    round.model_float32 = np.linspace(-1e9, 1e9, 502, dtype=np.float32).tobytes()
+
+    server.run(first, [round])
+
+    assert server.entered == [1]
+    assert np.abs(server.vectors).max() < 10
