@@ -1,0 +1,30 @@
+"""The network and the data of Xiang et al., SIGMOD 2023 (arXiv 2304.09762), for Fashion-MNIST."""
+
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.datasets import read_samples
+
+__all__ = ["images", "perceptron"]
+
+# Of all training pixels, from 0 to 1.
+_MEAN, _DEVIATION = 0.286, 0.353
+
+
+def perceptron() -> Any:
+    """784 inputs, 32 hidden units and 10 classes: 25,450 parameters."""
+    from torch import nn
+
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 32), nn.ReLU(), nn.Linear(32, 10))
+
+
+@cache
+def images() -> tuple[NDArray[Any], ...]:
+    """Standardised training images with their labels, and the same of the test set."""
+    train = read_samples("fashion-mnist")
+    values = ((np.arange(256) / 255 - _MEAN) / _DEVIATION).astype(np.float32)
+    test = train.test_set()
+    return values[train.features], train.labels, values[test.features], test.labels
