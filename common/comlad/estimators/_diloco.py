@@ -47,12 +47,16 @@ class DiLoCo(BaseEstimator):
         return local.gradient, local.optimizer_state or {}
 
 
+@dataclass(frozen=True, slots=True)
 class _KeepsUnsent(DiLoCo):
     """A device keeps what the compressor has left out."""
 
-    __slots__ = ()
+    error: float = 1.0
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=3)
+
+    def __post_init__(self) -> None:
+        require(0 <= self.error <= 1, "error", self.error, "must be from 0 to 1")
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         require_contractive(bounds)
@@ -76,9 +80,6 @@ class SparseLoCo(_KeepsUnsent):
 
     error: float = 0.95
 
-    def __post_init__(self) -> None:
-        require(0 <= self.error <= 1, "error", self.error, "must be from 0 to 1")
-
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         return self.error * state.get(_UNSENT, 0.0) + local.gradient, local.optimizer_state or {}
 
@@ -89,12 +90,16 @@ class OwnModel(_KeepsUnsent):
 
     Needs [local] optimizer:
 
-        y = the steps from x_t − e_i,  p = x_t − y,  C(p) is sent,  e_i ← p − C(p).
+        y = the steps from x_t − β e_i,  p = x_t − y,  C(p) is sent,  e_i ← p − C(p).
 
     With error feedback each round would begin at x_t, and add the same change again while a
     coordinate waits for its turn. Devices also keep their models in Streaming DiLoCo (Douillard et
     al., arXiv 2501.18512), where layers take turns.
+
+    Args:
+        error: β, the part of e_i that is left after a round. Below 1 it pulls the device's model
+            towards the common one, so that its changes still fit that one when they are sent.
     """
 
     def first_model(self, model: Vector, state: StateVectors) -> Vector:
-        return model - state.get(_UNSENT, 0.0)
+        return model - self.error * state.get(_UNSENT, 0.0)

@@ -20,7 +20,7 @@ from comlad.compression import (
 )
 from comlad.config import error_context, invalid, read_fields, require, write_fields
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, DiLoCo, Ef14, SparseLoCo
+from comlad.estimators import ESTIMATORS, DiLoCo, Ef14, OwnModel, SparseLoCo
 from comlad.experiment._devices import Devices, Local
 from comlad.experiment._experiment import Experiment
 from comlad.problems import FiniteSumObjective, Objective
@@ -32,17 +32,15 @@ Bits = Literal[1, 2, 4, 8, 16, 32]
 # Rules that remove the outliers of each coordinate: among sparse vectors, all that is not zero.
 COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 
-# All defaults with an optimizer; by `coordinates`, those of [exchange] and of [step].
+# All defaults with an optimizer; by `coordinates`, those of [exchange].
 _KEYS: dict[str, Table] = {
-    "turns": {"values": 2, "bits": 0.156},
+    "turns": {"values": 2, "bits": 0.156, "error": None},
     "top-k": {"values": 2, "bits": 0.156, "chunk": 4096, "error": 0.95},
     "all": {"values": 32},
 }
-_STEPS: dict[str, Table] = {
-    "turns": {"learning_rate": 3.0},
-    "top-k": {"learning_rate": 1.0},
-    "all": {"learning_rate": 0.7, "momentum": 0.9, "nesterov": True},
-}
+_DECAY = 3  # with turns, what was not sent shrinks about e^3 times until its next turn
+_TOP_K_STEP = {"learning_rate": 0.3}
+_DILOCO_STEP = {"learning_rate": 0.7, "momentum": 0.9, "nesterov": True}
 _ROBUST_RULE = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 _TOP_K_RULE = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}
 _TOP_K_VALUES_PER_SCALE = 64
@@ -81,7 +79,8 @@ class Exchange:
         bits: The size of a reply in bits per parameter, with indices and scales; not with "all".
         values: The bits of a value that is sent.
         chunk: Top-k chooses among so many coordinates at a time.
-        error: The part of top-k's error that is left after a round.
+        error: The part of what a device has not sent that is left after a round (default with
+            turns: (1 − keep)³, where keep is the share of coordinates that are sent).
         down: The server's messages (default: the same `values`; at least 8 if it has a momentum).
     """
 
@@ -117,25 +116,29 @@ def with_exchange(tables: Table, exchange: Exchange, devices: Devices, local: Lo
     for key in sorted(keys.keys() - _KEYS[coordinates].keys()):
         right = f"must be left out with coordinates = {coordinates!r}"
         raise invalid(f"[exchange] {key}", keys[key], right)
-    step, downlink = _step(coordinates, tables.get("step", {})), tables.get("downlink", {})
     with error_context("[exchange]"):
-        tables |= _uplink(coordinates, keys)
-        downlink = _downlink(exchange.down, keys["values"], step, downlink)
+        recipe = _recipe(coordinates, keys)
+        step = _step(recipe["step"], tables.get("step", {}))
+        downlink = _downlink(exchange.down, keys["values"], step, tables.get("downlink", {}))
     rule = _TOP_K_RULE if coordinates == "top-k" else _ROBUST_RULE if is_robust else {}
     if "kind" not in (own := tables.get("aggregator", {})):
         tables["aggregator"] = rule | own
-    return tables | {"step": step, "downlink": downlink}
+    return tables | recipe | {"step": step, "downlink": downlink}
 
 
-def _uplink(coordinates: str, keys: Table) -> Table:
-    """The tables [estimator] and [compressor]."""
-    values, estimator = keys["values"], {"kind": "own-model"}
+def _recipe(coordinates: str, keys: Table) -> Table:
+    """The tables [estimator], [compressor] and [step]."""
+    values = keys["values"]
     floats = "bfloat16" if values == 16 else "float32"
     quantizer = {"kind": "chunk-quantization", "values": values}
     if coordinates == "all" and values < 16:
-        return {"estimator": estimator, "compressor": quantizer}
+        return {"estimator": {"kind": "own-model"}, "compressor": quantizer, "step": _DILOCO_STEP}
     if coordinates == "all":
-        return {"estimator": {"kind": "diloco"}, "compressor": {"values": floats}}
+        return {
+            "estimator": {"kind": "diloco"},
+            "compressor": {"values": floats},
+            "step": _DILOCO_STEP,
+        }
     require(
         0 < keys["bits"] <= values,
         "bits",
@@ -144,23 +147,27 @@ def _uplink(coordinates: str, keys: Table) -> Table:
     )
     sparsifier = {"kind": coordinates, "keep": 1.0, "values": floats}
     if coordinates == "top-k":
-        estimator = ESTIMATORS.write(SparseLoCo(keys["error"]))
         sparsifier["chunk"], quantizer["chunk"] = keys["chunk"], _TOP_K_VALUES_PER_SCALE
     stages = [sparsifier, quantizer] if values < 16 else [sparsifier]
     compressor = chain_compressors([COMPRESSORS.read(stage) for stage in stages])
     sparsifier["keep"] = keep = keep_for_bits(keys["bits"], compressor)
-    if coordinates == "top-k":
-        least = ceil(1 / keep)
-        right = f"must be at least {least} with bits = {keys['bits']}, for a value from each chunk"
-        require(keys["chunk"] >= least, "chunk", keys["chunk"], right)
-    return {"estimator": estimator, "compressor": stages}
+    if coordinates == "turns":
+        error = (1 - keep) ** _DECAY if keys["error"] is None else keys["error"]
+        # Of a steady change about keep / (1 − error) is left at its turn; the rate restores it.
+        step = {"learning_rate": max(1.0, round((1 - error) / keep, 1))}
+        return {"estimator": ESTIMATORS.write(OwnModel(error)), "compressor": stages, "step": step}
+    least = ceil(1 / keep)
+    right = f"must be at least {least} with bits = {keys['bits']}, for a value from each chunk"
+    require(keys["chunk"] >= least, "chunk", keys["chunk"], right)
+    estimator = ESTIMATORS.write(SparseLoCo(keys["error"]))
+    return {"estimator": estimator, "compressor": stages, "step": _TOP_K_STEP}
 
 
-def _step(coordinates: str, own: Table) -> Table:
+def _step(default: Table, own: Table) -> Table:
     if own.get("kind", "sgd") != "sgd":
         return own
     without_momentum = {"nesterov": False} if own.get("momentum") == 0 else {}
-    return _STEPS[coordinates] | without_momentum | own
+    return default | without_momentum | own
 
 
 def _downlink(down: Down | None, values: int, step: Table, own: Table) -> Table:

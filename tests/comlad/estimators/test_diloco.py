@@ -72,7 +72,7 @@ class TestEveryRecipe:
         kept = np.zeros(Q), np.zeros(Q), 0
         for assignment, sent in messages(prepared, attendance):
             (error, momentum, steps), w = kept, assignment.model
-            y = w - error if coordinates == "turns" else w
+            y = w - (1 - 0.7 / 2.125) ** 3 * error if coordinates == "turns" else w
             for _ in range(3):
                 gradient, steps = (z @ y - labels) @ z / len(z), steps + 1
                 momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))

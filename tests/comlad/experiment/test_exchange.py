@@ -126,3 +126,14 @@ def test_names_the_shortest_chunk_that_keeps_a_value() -> None:
     error = config_error(exchanging(*top_k, "exchange.chunk=16"))
 
     assert error.startswith("[exchange] chunk = 16: must be at least 65 with bits = 0.156")
+
+
+@pytest.mark.parametrize(
+    ("setting", "error", "rate"),
+    [("bits=0.156", 0.796, 2.8), ("bits=2", 0, 1.1), ("error=1", 1, 1), ("error=0.9", 0.9, 1.4)],
+)
+def test_makes_up_for_the_decay_of_turns(setting: str, error: float, rate: float) -> None:
+    tables = written(f"exchange.coordinates=turns exchange.{setting}")
+
+    assert tables["estimator"]["error"] == pytest.approx(error, abs=1e-3)
+    assert tables["step"]["learning_rate"] == rate
