@@ -2,9 +2,9 @@
 
 python -m bench [--quick] [--only TOPIC ... | --resume] [--baseline PYTHON] [--out docs/speed.md]
 
-Less than a quarter of an hour on two cores, of which nothing else should make use; two minutes with
---quick. Each topic runs in a process of its own, and its table is kept in out/bench. The page has
-the latest table of every topic.
+About a quarter of an hour on two cores, of which nothing else should make use; two minutes with
+--quick. Each topic runs in a process of its own, and its table is kept in out/bench. The page is
+written after each topic, with the latest table of every topic that has one.
 """
 
 import argparse
@@ -48,6 +48,7 @@ _TOPICS: dict[str, Callable[..., Topic]] = {
     "privacy": privacy.measure,
 }
 _NOT_QUICK = ("few-bits", "memory", "networks", "fine-tuning")
+_WITH_GOALS = ("large-models", *_NOT_QUICK)
 
 
 def _main() -> None:
@@ -59,9 +60,15 @@ def _main() -> None:
     chosen = [
         name for name in options.only or usual if not options.resume or not files[name].exists()
     ]
+
+    def write_page() -> None:
+        if options.out and (kept := [file for file in files.values() if file.exists()]):
+            options.out.write_text(page_of(kept), "utf-8")
+
     for name in chosen:  # so that --resume knows what an interrupted call has left
         files[name].unlink(missing_ok=True)
-    for name in chosen:
+    # Those with goals first, in case the call is interrupted.
+    for name in sorted(chosen, key=lambda name: name not in _WITH_GOALS):
         started = time.monotonic()
         try:
             with ProcessPoolExecutor(1, get_context("spawn")) as process:
@@ -71,10 +78,10 @@ def _main() -> None:
             continue
         keep_topic(files[name], machine, topic)
         print(f"{topic}\n\n({name}: {time.monotonic() - started:.0f} s)\n", flush=True)
+        write_page()
+    write_page()
     if missing := [name for name in (usual if options.out else chosen) if not files[name].exists()]:
         sys.exit(f"not measured: {', '.join(missing)}; --resume measures only these")
-    if options.out is not None:
-        options.out.write_text(page_of([files[name] for name in usual]), "utf-8")
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -19,7 +19,7 @@ __all__ = ["measure"]
 _COUNT, _BYZANTINE, _DIMENSION = 20, 4, 10**5
 
 _TEXT = f"""\
-{_COUNT} vectors of {_DIMENSION:,} float64 numbers, f = {_BYZANTINE}, one thread. Speeds are
+{_COUNT} vectors of {_DIMENSION:,} float64 numbers, f = {_BYZANTINE}; CPU time. Speeds are
 relative to reading all vectors once, and to the same rule in numpy by byzfl 0.0.11 if that has
 it."""
 
@@ -77,7 +77,8 @@ def measure(quick: bool) -> Topic:
             reading, own, *others = median_seconds(programs, 3 if quick else 7)
             beside_byzfl = others[0] / own if others else ""
             rows.append((_label(table), 1e3 * own, reading / own, beside_byzfl))
-    return Topic("Aggregation rules", _TEXT, ("", "ms", "reading", "byzfl"), rows)
+    text = _TEXT if has_byzfl else f"{_TEXT} byzfl was not installed."
+    return Topic("Aggregation rules", text, ("", "ms", "reading", "byzfl"), rows)
 
 
 def _label(table: dict[str, Any]) -> str:

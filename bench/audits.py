@@ -36,7 +36,7 @@ _SETTINGS: dict[str, tuple[dict[str, Any], int, int]] = {
             "problem": {"kind": "softmax-regression"},
         },
         1,
-        3,
+        2,
     ),
     "cnn": (
         {
@@ -52,7 +52,8 @@ _SETTINGS: dict[str, tuple[dict[str, Any], int, int]] = {
 _TRIALS = 400
 _TEXT = """\
 Milliseconds a round without and with [audits](audits.md), one a round and those at the end: softmax
-regression on the digits with 10 devices and 400 rounds, and a CNN with 13 devices and 60 rounds."""
+regression on the digits with 10 devices and 400 rounds, and a CNN with 13 devices and 60 rounds.
+The ratio is the median over pairs of runs, and so need not be that of the two medians."""
 
 
 def measure(quick: bool, names: Sequence[str] = ()) -> Topic:

@@ -11,12 +11,13 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from bench.cluster import WatchedServer, run
-from bench.page import Topic
+from bench.page import Topic, goal
 
 __all__ = ["measure"]
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
 _RATE, _MOMENTUM = 1e-4, 0.9
+_ROWS = {"a round, s": 1.2, "the run, s": 1.2, "results, MB": None}  # with the goal of the ratio
 
 _TITLE = "Full fine-tuning"
 _TEXT = f"""\
@@ -24,9 +25,10 @@ _TEXT = f"""\
 both ways, the mean, and a Nesterov step. The loop by hand
 ([fine_tuning.py](../bench/fine_tuning.py)) does the same with `torch.distributed` over gloo, which
 receives straight into tensors; gRPC for Python copies every byte several times. The loop checks
-nothing, and steps in place. Times are the server's processor seconds: for a round, without the
-first and the last, and for the whole run of {_ROUNDS} rounds with its start and its results. Those
-of comlad are `fine-tuned/`, `model.npy`, and a checkpoint, which adds the momentum."""
+nothing, and steps in place with `torch.optim.SGD`. Times are the server's processor seconds: for a
+round, without the first and the last, and for the whole run of {_ROUNDS} rounds with its start and
+its results. The results of comlad are `fine-tuned/`, `model.npy`, and a checkpoint, which adds the
+momentum."""
 
 
 def measure(quick: bool) -> Topic:
@@ -37,8 +39,11 @@ def measure(quick: bool) -> Topic:
         own = _comlad(Path(directory))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
             loop, *_ = pool.map(partial(_by_hand, Path(directory)), range(_DEVICES + 1))
-    rows = [("comlad", *own), ("by hand", *loop), ("ratio", *np.divide(own, loop).tolist())]
-    return Topic(_TITLE, _TEXT, ("", "a round, s", "the run, s", "results, MB"), rows)
+    rows = [
+        (label, ours, theirs, ours / theirs, goal(ours / theirs, limit))
+        for (label, limit), ours, theirs in zip(_ROWS.items(), own, loop, strict=True)
+    ]
+    return Topic(_TITLE, _TEXT, ("", "comlad", "by hand", "ratio", "goal"), rows)
 
 
 def _comlad(directory: Path) -> tuple[float, float, float]:

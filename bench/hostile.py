@@ -69,7 +69,8 @@ async def _compare(label: str, seconds: float) -> tuple[float, float, str]:
         run = asyncio.create_task(work)
         try:
             while server.closed < 100:
-                await asyncio.sleep(0.05)
+                if (await asyncio.wait([run], timeout=0.05))[0]:
+                    raise RuntimeError(f"the run has ended: {run.result()}")
             alone, before = await _watch(server, seconds)
             with _peer(label, server.address):
                 await asyncio.sleep(1.0)  # time to start

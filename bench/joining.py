@@ -66,7 +66,6 @@ def _seconds(python: str, first: str) -> float:
                 text=True,
             )
             stack.callback(stack.enter_context(process).kill)
-            _read_until(process, "\n")
             return process
 
         server = start(
@@ -76,6 +75,8 @@ def _seconds(python: str, first: str) -> float:
             start("comlad_device", "_client", f"--server {address} --device {device}")
             for device in range(_DEVICES)
         ]
+        for process in (server, *devices):
+            _read_until(process, "\n")
         if first == "server":
             _release([server])
             _read_until(server, '"listening"')

@@ -13,7 +13,7 @@ import tomli_w
 
 from bench.cluster import WatchedServer, round_seconds, run
 from bench.loops import Traffic, rounds_per_second
-from bench.page import Cell, Topic
+from bench.page import Cell, Topic, commit_of, goal
 from bench.timing import medians
 
 __all__ = ["measure", "measure_few_bits", "measure_memory"]
@@ -23,25 +23,28 @@ _Tables = dict[str, Any]
 _PROCESSES, _ROUNDS = 4, 8
 _KEPT = {"kind": "random-sparsification", "keep": 0.01}
 _SPARSE: _Tables = {"compressor": _KEPT}
-# Label, number of devices, Q and further tables.
-_CASES: tuple[tuple[str, int, int, _Tables], ...] = (
-    ("4 devices, 1 % kept", 4, 10**7, _SPARSE),
-    ("4 devices, dense float64", 4, 10**7, {"rounds": 5}),
-    ("100 devices, 1 % kept", 100, 10**6, _SPARSE),
+_DIMENSION, _LARGEST = 10**7, 10**8
+# Label, number of devices, Q, further tables, and the goals for time and memory.
+_CASES: tuple[tuple[str, int, int, _Tables, float | None, float | None], ...] = (
+    ("4 devices, 1 % kept", 4, _DIMENSION, _SPARSE, 1.3, 1.5),
+    ("4 devices, dense float64", 4, _DIMENSION, {"rounds": 5}, None, 1.5),
+    ("100 devices, 1 % kept", 100, _DIMENSION // 10, _SPARSE, None, None),
 )
+_BITS_GOAL, _BEYOND_MODEL_GOAL_MB = 0.2, 1000
 
 _TEXT = f"""\
 {_PROCESSES} device processes, a quadratic problem that is evaluated in every round, and the trimmed
 mean. *time* is that of a round, without the first, divided by that of a bare gRPC loop which
-exchanges the same bytes in chunks of 1 MiB, computes nothing and leaves malloc as it is. *memory*
-is the server's peak, beyond what it needs while it waits for devices, divided by the size of the
-model and of the replies of a round. With short replies it is at least 2: the server keeps x_t while
-it makes x_{{t+1}}, for slow devices, evaluation and checkpoints, and in case the step fails."""
+exchanges the same bytes in chunks of 1 MiB, computes nothing and has the same settings of malloc.
+*memory* is the server's peak, beyond what it needs while it waits for devices, divided by the size
+of the model and of the replies of a round. The server keeps x_t while it makes x_{{t+1}}: for slow
+devices, evaluation and checkpoints, and in case the step fails. No checkpoints are written here."""
 
 _BITS_TEXT = f"""\
-The same {_PROCESSES} devices and 10,000,000 parameters, on loopback, where bytes cost least. With 2
-bits the values of replies have `chunk-quantization`, and `[downlink] bits = 2`. *time* is relative
-to the first row. The first round is left out."""
+The same {_PROCESSES} devices and {_DIMENSION:,} parameters, on loopback, where bytes cost least.
+With 2 bits the values of replies have `chunk-quantization`, and `[downlink] bits = 2`. If each
+device draws its own 1 %, the trimmed mean leaves few coordinates to send down; in turns it leaves
+the whole 1 %. *time* is relative to the first row. The first round is left out."""
 
 _MEMORY_TEXT = """\
 8 devices in 2 processes, a model of 400 MB in float32, NNM + trimmed mean, and plain SGD. The rule
@@ -55,38 +58,45 @@ _MEMORY_NEEDED = 11e9
 def measure(quick: bool) -> Topic:
     """Compare time and memory with the least that the messages need."""
     rows: list[Sequence[Cell]] = []
-    for label, devices, dimension, more in _CASES[: 1 if quick else None]:
-        repeat = 1 if quick or rows else 3
-        rows.append(
-            (label, dimension, *medians(partial(_compare, devices, dimension, more), repeat))
-        )
-    columns = ("", "Q", "seconds per round", "time", "server's peak, MB", "memory")
+    for label, devices, dimension, more, time_goal, memory_goal in _CASES[: 1 if quick else None]:
+        repeat = 1 if quick or rows else 2
+        seconds, time, peak, memory = medians(partial(_compare, devices, dimension, more), repeat)
+        goals = goal(time, time_goal), goal(memory, memory_goal)
+        rows.append((label, dimension, seconds, time, goals[0], peak, memory, goals[1]))
+    columns = ("", "Q", "seconds per round", "time", "goal", "server's peak, MB", "memory", "goal")
     return Topic("Large models", _TEXT, columns, rows)
 
 
 def measure_few_bits(quick: bool, baseline: Path | None = None) -> Topic:
     """Compare 2 bits both ways with floats, also with those of another interpreter's comlad."""
-    cases = {
-        "1 % kept, the whole model down": _SPARSE,
+    with_goal = {
         "1 % kept, 2 bits both ways": _two_bits(_KEPT),
         "1 % in turns, 2 bits both ways": _two_bits({"kind": "turns", "keep": 0.01}),
+    }
+    cases = {
+        "1 % kept, the whole model down": _SPARSE,
+        **with_goal,
         "all coordinates, 2 bits both ways": _two_bits(None) | {"rounds": 4},
     }
     seconds = {}
     if baseline is not None:
-        label = "an earlier build: 1 % kept, the whole model down"
-        seconds[label] = _seconds_of_build(baseline, _experiment(4, 10**7) | _SPARSE)
+        label = f"the build of {commit_of(baseline.parent)}: 1 % kept, the whole model down"
+        seconds[label] = _seconds_of_build(baseline, _experiment(4, _DIMENSION) | _SPARSE)
     for label, more in cases.items():
-        run(_experiment(4, 10**7) | more, server=(server := WatchedServer()))
+        run(_experiment(4, _DIMENSION) | more, server=(server := WatchedServer()))
         seconds[label] = mean(server.round_seconds[1:])
     first = next(iter(seconds.values()))
-    rows = [(label, own, own / first) for label, own in seconds.items()]
-    return Topic("Two bits both ways", _BITS_TEXT, ("", "seconds per round", "time"), rows)
+    goals = dict.fromkeys(with_goal if baseline else (), _BITS_GOAL)
+    rows = [
+        (label, own, own / first, goal(own / first, goals.get(label)))
+        for label, own in seconds.items()
+    ]
+    return Topic("Two bits both ways", _BITS_TEXT, ("", "seconds per round", "time", "goal"), rows)
 
 
 def measure_memory(quick: bool) -> Topic:
     """Measure the server's peak with 10^8 parameters."""
-    title, dimension = "A hundred million parameters", 10**8
+    title, dimension = "A hundred million parameters", _LARGEST
     if psutil.virtual_memory().available < _MEMORY_NEEDED:
         return Topic(title, f"Not measured: needs {_MEMORY_NEEDED / 1e9:.0f} GB of memory.", (), ())
     kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
@@ -105,8 +115,10 @@ def measure_memory(quick: bool) -> Topic:
         ):
             run(tables | more, 4, server := WatchedServer(), ("--checkpoint-every", "0", *options))
             peak = server.peak_memory / 1e6
-            rows.append((label, server.round_seconds[-1], peak, peak - 4 * dimension / 1e6))
-    columns = ("", "seconds per round", "server's peak, MB", "beyond the model, MB")
+            beyond = peak - 4 * dimension / 1e6
+            verdict = goal(beyond, _BEYOND_MODEL_GOAL_MB)
+            rows.append((label, server.round_seconds[-1], peak, beyond, verdict))
+    columns = ("", "second round, s", "server's peak, MB", "beyond the model, MB", "goal")
     return Topic(title, _MEMORY_TEXT, columns, rows)
 
 

@@ -3,6 +3,7 @@
 In each round the server writes a message to each device process and waits for their replies.
 `Traffic` only moves bytes; `ComLad` also has the arithmetic of Com-LAD in plain numpy. Messages
 travel in chunks of 1 MiB, into a buffer that is used again: several times as fast as whole ones.
+The processes have the settings of malloc that those of comlad have.
 
     python -m bench.loops traffic 880 240       bytes down and up
     python -m bench.loops com-lad 100 30        dimension, and coordinates kept
@@ -34,6 +35,7 @@ from bench.numpy_lad import (
     trimmed_mean,
 )
 from bench.settings import BYZANTINE, DEVICES, LEARNING_RATE, LOAD, TRIM
+from comlad.memory import keep_freed_memory, share_freed_memory
 
 __all__ = ["ComLad", "Traffic", "rounds_per_second"]
 
@@ -210,6 +212,9 @@ def _main() -> None:
         print(f"{rounds_per_second(work, options.rounds):.1f} rounds/s")
         return
     threadpool_limits(1)
+    keep_freed_memory()
+    if options.serve and isinstance(work, Traffic) and work.down >= 4 * _CHUNK:
+        share_freed_memory()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         if options.join is None:
             runner.run(_serve(work, options.serve))

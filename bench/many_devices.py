@@ -1,13 +1,11 @@
 """Cost per device of a hundred and of a thousand devices in four processes."""
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 from bench.cluster import run
 from bench.page import Topic
 from bench.settings import LEARNING_RATE, SETTINGS
-from bench.timing import medians
 
 __all__ = ["measure"]
 
@@ -25,7 +23,7 @@ def measure(quick: bool) -> Topic:
     """Compare runs of 100 and of 1000 devices, for both settings."""
     rows = []
     for setting, label in _LABELS.items():
-        times = medians(partial(_microseconds, setting), 1 if quick else 2)
+        times = list(_microseconds(setting))
         for count, own in zip(_SIZES, times, strict=True):
             rows.append((label, count, own * count / 1000, own, times[0] / own))
     columns = ("", "devices", "ms per round", "µs per device", "relative speed")

@@ -14,7 +14,7 @@ from typing import Any
 
 from bench.byzfl import Training, load_byzfl
 from bench.cluster import round_seconds
-from bench.page import Topic
+from bench.page import Topic, goal
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad_deploy.inprocess import run_inprocess
@@ -44,8 +44,8 @@ _TEXT = f"""\
 {_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a convolutional network with 431,080
 parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. *time* is relative
 to the gradients of the same {_DEVICES} batches in a plain PyTorch loop on all cores, without
-devices, bytes or aggregation. ByzFL 0.0.11 runs its own training loop with the same model,
-batches and rule."""
+devices, bytes or aggregation."""
+_BYZFL_TEXT = "ByzFL 0.0.11 runs its own training loop with the same model, batches and rule."
 
 
 def measure(quick: bool) -> Topic:
@@ -60,15 +60,19 @@ def measure(quick: bool) -> Topic:
     byzfl = {} if find_spec("byzfl") is None else _byzfl_loops(batches)
     times = _time_in_process(prepared, plain | byzfl)
     gradients = min(times[name] for name in plain)
-    results = {
-        "gradients alone": gradients,
-        "comlad, one process": times["round"],
-        f"comlad, {_DEVICES} device processes": _time_processes(prepared),
-    }
+    results = [
+        ("gradients alone", gradients, None),
+        ("comlad, one process", times["round"], 1.15),
+        (f"comlad, {_DEVICES} device processes", _time_processes(prepared), 1.3),
+    ]
     if byzfl:
-        results["ByzFL"] = min(times[name] for name in byzfl)
-    rows = [(name, 1e3 * seconds, seconds / gradients) for name, seconds in results.items()]
-    return Topic(_TITLE, _TEXT, ("", "ms per round", "time"), rows)
+        results.append(("ByzFL", min(times[name] for name in byzfl), None))
+    rows = [
+        (name, 1e3 * seconds, seconds / gradients, goal(seconds / gradients, limit))
+        for name, seconds, limit in results
+    ]
+    text = f"{_TEXT} {_BYZFL_TEXT}" if byzfl else _TEXT
+    return Topic(_TITLE, text, ("", "ms per round", "time", "goal"), rows)
 
 
 def _time_in_process(prepared: Prepared, others: dict[str, _Function]) -> dict[str, float]:

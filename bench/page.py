@@ -12,15 +12,16 @@ from textwrap import fill
 
 import numpy as np
 
-__all__ = ["Cell", "Machine", "Topic", "keep_topic", "page_of", "write_page"]
+__all__ = ["Cell", "Machine", "Topic", "commit_of", "goal", "keep_topic", "page_of", "write_page"]
 
 _INTRODUCTION = """\
 How fast comlad is, beside programs that do the least that the same work needs. `make bench`
 measures all of it and writes this page.
 
 *Relative speed* is comlad's speed divided by that of another program: 1 is as fast, 0.5 takes twice
-as long. Both ran in turns on the same machine, so that it depends much less on the machine than
-seconds do. Numbers are from one to seven runs; differences of a tenth are noise."""
+as long. *Time* is the inverse: less is better. Both programs ran on the same machine, one after the
+other. A *goal* is a limit that the project has set itself for the number on its left. Numbers are
+from one to seven runs; differences of a tenth can be noise, also between a number and its goal."""
 
 Cell = str | int | float
 
@@ -69,7 +70,7 @@ class Machine:
             cores=os.cpu_count() or 1,
             python=platform.python_version(),
             numpy=np.__version__,
-            commit=_commit(),
+            commit=commit_of(Path(__file__).parent),
         )
 
     def __str__(self) -> str:
@@ -78,6 +79,14 @@ class Machine:
             f"Measured on {self.date} with {self.cores} cores of {self.processor}, "
             f"Python {self.python} and numpy {self.numpy}, at commit {self.commit}."
         )
+
+
+def goal(measured: float, limit: float | None) -> str:
+    """The cell that says if a number, as the page shows it, is within its limit; empty for None."""
+    if limit is None:
+        return ""
+    is_met = float(_shown(measured).replace(",", "")) <= limit
+    return f"≤ {limit:,g}: {'met' if is_met else '**missed**'}"
 
 
 def write_page(machine: Machine, topics: Sequence[Topic]) -> str:
@@ -126,10 +135,13 @@ def _processor() -> str:
     return names[0] if names else platform.processor() or platform.machine()
 
 
-def _commit() -> str:
-    """The commit of the working tree, marked if files differ from it."""
-    command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    done = subprocess.run(
-        command, cwd=Path(__file__).parent, capture_output=True, text=True, check=False
-    )
-    return done.stdout.strip() or "unknown"
+def commit_of(directory: Path) -> str:
+    """The commit of a directory's working tree, marked if its code differs from it."""
+
+    def git(*words: str) -> str:
+        command = ["git", "-C", str(directory), *words]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+    # Not the page, which an interrupted call has written.
+    is_dirty = bool(git("diff", "--name-only", "HEAD", "--", ":/*.py"))
+    return (git("rev-parse", "--short", "HEAD") or "unknown") + "-dirty" * is_dirty

@@ -1,12 +1,9 @@
 """Rounds per second of ten device processes, beside minimal gRPC loops."""
 
-from collections.abc import Iterator
-
 from bench.cluster import run
 from bench.loops import ComLad, Traffic, rounds_per_second
 from bench.page import Cell, Topic
 from bench.settings import DEVICES, experiment
-from bench.timing import medians
 
 __all__ = ["measure"]
 
@@ -24,7 +21,7 @@ _LABELS = {
 
 
 # The number of rounds by Q; if quick, the small one only.
-_ROUNDS = ({100: 500, 100_000: 50}, {100: 300})
+_ROUNDS = ({100: 800, 100_000: 80}, {100: 300})
 
 
 def measure(quick: bool) -> Topic:
@@ -32,23 +29,18 @@ def measure(quick: bool) -> Topic:
     rows = []
     for setting, label in _LABELS.items():
         for dimension, rounds in _ROUNDS[quick].items():
-            row = _compare(setting, dimension, rounds, 1 if quick else 2)
+            row = _compare(setting, dimension, rounds)
             rows.append((label, dimension, *row))
     columns = ("", "Q", "rounds per second", "bare loop", "loop with arithmetic")
     return Topic("Ten devices", _TEXT, columns, rows)
 
 
-def _compare(setting: str, dimension: int, rounds: int, repeat: int) -> list[Cell]:
+def _compare(setting: str, dimension: int, rounds: int) -> list[Cell]:
     """Rounds per second, and the speeds relative to both loops."""
-
-    def measure() -> Iterator[float]:
-        summary = run(experiment(setting, dimension, rounds))
-        yield rounds / summary["wall_seconds"]
-        sizes = [summary["bytes"][way]["message"] // rounds // DEVICES for way in ("down", "up")]
-        yield rounds_per_second(Traffic(*sizes), rounds)
-        if setting == "com-lad":
-            yield rounds_per_second(ComLad(dimension, round(0.3 * dimension)), rounds)
-
-    speed, *others = medians(measure, repeat)
-    cells: list[Cell] = [speed, *(speed / other for other in others)]
-    return cells if setting == "com-lad" else [*cells, ""]
+    summary = run(experiment(setting, dimension, rounds))
+    speed = rounds / summary["wall_seconds"]
+    sizes = [summary["bytes"][way]["message"] // rounds // DEVICES for way in ("down", "up")]
+    cells: list[Cell] = [speed, speed / rounds_per_second(Traffic(*sizes), rounds), ""]
+    if setting == "com-lad":
+        cells[-1] = speed / rounds_per_second(ComLad(dimension, round(0.3 * dimension)), rounds)
+    return cells

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from bench.page import Cell, Machine, Topic, keep_topic, page_of, write_page
+from bench.page import Cell, Machine, Topic, goal, keep_topic, page_of, write_page
 
 _MACHINE = Machine(
     date="2031-02-03",
@@ -70,3 +70,10 @@ def test_a_kept_topic_of_another_commit_names_it(tmp_path: Path) -> None:
 
     assert page.startswith(write_page(_MACHINE, [topic]))
     assert page.count("def5678") == 1
+
+
+def test_a_goal_judges_the_number_that_is_shown() -> None:
+    assert goal(1.304, 1.3) == "≤ 1.3: met"
+    assert goal(1.306, 1.3) == "≤ 1.3: **missed**"
+    assert goal(3815.0, 1000) == "≤ 1,000: **missed**"
+    assert not goal(1.0, None)
