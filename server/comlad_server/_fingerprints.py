@@ -9,9 +9,15 @@ from comlad.experiment import Prepared
 from comlad.runs import printable
 from comlad_server._events import Event
 
+# From so many parameters on, a gradient for each process would delay the first round.
+_LARGE = 2**22
+
 
 class Fingerprints:
     """The server's own fingerprints. That of a device is a claim: no round depends on it.
+
+    With a large model and without audits, no further gradient is computed for a build whose first
+    process was like the server.
 
     Args:
         prepared: The experiment.
@@ -29,13 +35,20 @@ class Fingerprints:
             experiment.local.optimizer,
         )
         self._by_subset: dict[int, asyncio.Task[bytes]] = {}
+        self._once_per_build = prepared.objective.dimension >= _LARGE and experiment.audit is None
+        self._first_of_build: dict[str, tuple[int, bytes]] = {}  # its subset and fingerprint
         self._lock = asyncio.Lock()  # each gradient needs the memory of a model
 
     async def compare(self, devices: Sequence[int], claimed: Arithmetic) -> Event | None:
-        """The event `alike` or `unlike` of a process; None if either end has no fingerprint."""
+        """The event `alike` or `unlike` of a process; None if it was not compared."""
         if not claimed.fingerprint:
             return None
-        if (subset := self._probe.subset_for(devices)) not in self._by_subset:
+        subset = self._probe.subset_for(devices)
+        if subset not in self._by_subset and await self._was_alike(claimed.build):
+            return None
+        if subset not in self._by_subset:
+            if self._once_per_build and claimed.build:
+                self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
             self._by_subset[subset] = asyncio.create_task(self._compute(subset))
         # Shielded, so that a peer that joins and leaves cannot have it computed again.
         if not (own := await asyncio.shield(self._by_subset[subset])):
@@ -44,6 +57,12 @@ class Fingerprints:
         if claimed.fingerprint == own:
             return {"event": "alike", **fields}
         return {"event": "unlike", **fields, "effect": self._effect()}
+
+    async def _was_alike(self, build: str) -> bool:
+        if build not in self._first_of_build:
+            return False
+        subset, claimed = self._first_of_build[build]
+        return claimed == await asyncio.shield(self._by_subset[subset])
 
     async def _compute(self, subset: int) -> bytes:
         async with self._lock:

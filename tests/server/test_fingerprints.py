@@ -1,0 +1,28 @@
+import asyncio
+from typing import Any
+
+import pytest
+from samples import small
+
+from comlad.devices import Arithmetic, ArithmeticProbe
+from comlad_server._fingerprints import Fingerprints
+
+
+@pytest.mark.parametrize(
+    ("large", "tables", "second"),
+    [(1, {}, None), (1, {"audit": {"per_round": 1}}, "alike"), (2**22, {}, "alike")],
+)
+def test_a_large_model_without_audits_takes_one_gradient_for_a_build_that_is_alike(
+    large: int, tables: dict[str, Any], second: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_server._fingerprints._LARGE", large)
+    monkeypatch.setattr(ArithmeticProbe, "subset_for", lambda _, devices: devices[0])
+    monkeypatch.setattr(ArithmeticProbe, "fingerprint", lambda *_: b"own")
+    fingerprints = Fingerprints(small(**tables))
+    claims = 2 * [Arithmetic(b"own", "OpenBLAS")] + 2 * [Arithmetic(b"other", "MKL")]
+
+    async def join() -> list[Any]:
+        calls = (fingerprints.compare([device], claim) for device, claim in enumerate(claims))
+        return [event and event["event"] for event in await asyncio.gather(*calls)]
+
+    assert asyncio.run(join()) == ["alike", second, "unlike", "unlike"]
