@@ -8,6 +8,7 @@ import mmap
 import os
 import weakref
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
@@ -17,6 +18,7 @@ from numpy.typing import DTypeLike, NDArray
 
 __all__ = [
     "keep_freed_memory",
+    "patched",
     "recycled",
     "release",
     "reserve",
@@ -31,11 +33,14 @@ logger = logging.getLogger(__name__)
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
 
-# The largest block that malloc can keep for later. `recycled` keeps larger ones, by their size.
+# The largest block that malloc can keep for later. `recycled` keeps larger ones.
 _MAX_KEPT_BYTES = 2**25
 # So that a model and a message with a dense vector can take each other's block.
 _SLACK_BYTES = 2**16
-_unused: dict[int, list[NDArray[np.uint8]]] = {}
+# To copy a larger share of scattered numbers takes longer than to copy all.
+_MAX_PATCHED_SHARE = 1 / 16
+_unused: "list[_Block]" = []
+_used: "dict[int, _Block]" = {}  # by the id of their vector
 
 # Smaller buffers are not worth a file.
 _MIN_SPOOLED_BYTES = 2**22
@@ -69,21 +74,65 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
 
     The system clears new memory, which takes longer than to copy a message into it.
     """
-    size = length * np.dtype(dtype).itemsize
-    if size < _MAX_KEPT_BYTES:
+    if length * np.dtype(dtype).itemsize < _MAX_KEPT_BYTES:
         return np.empty(length, dtype)
-    try:
-        fitting = [
-            each for own, each in [*_unused.items()] if size <= own <= size + 2 * _SLACK_BYTES
-        ]
-        block = max(fitting, key=len, default=[]).pop()
-    except IndexError:
-        _unused.clear()  # so that blocks of other sizes do not pile up
-        block = np.empty(size + _SLACK_BYTES, np.uint8)
-    # Through a memoryview, or numpy would let views refer to the block and not to the vector.
-    vector: NDArray[Any] = np.frombuffer(block.data, dtype, length)
-    weakref.finalize(vector, lambda: _unused.setdefault(len(block), []).append(block))
-    return vector
+    return _take_block(length * np.dtype(dtype).itemsize).lend(length, dtype)
+
+
+def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
+    """A copy of a vector with other values at some indices; a large one is read-only.
+
+    In a series of such copies, each takes the memory of the one before the last, if no view of that
+    is left. Only the numbers at the indices of the last two calls are written then.
+    """
+    if vector.nbytes < _MAX_KEPT_BYTES:
+        copy = vector.copy()
+        copy[indices] = values
+        return copy
+    block = _take_block(vector.nbytes, vector)
+    outdated = block.changed if block.precedes(vector) else slice(None)
+    copy = block.lend(len(vector), vector.dtype)
+    copy[outdated] = vector[outdated]
+    copy[indices] = values
+    copy.flags.writeable = False
+    is_worth_it = len(indices) <= _MAX_PATCHED_SHARE * len(vector)
+    if is_worth_it and not vector.flags.writeable and (own := _used.get(id(vector))):
+        own.successor, own.changed = weakref.ref(copy), indices.copy()
+    return copy
+
+
+@dataclass(slots=True, eq=False)
+class _Block:
+    """The memory of a large vector, whose `successor` differs from it only at `changed`."""
+
+    memory: NDArray[np.uint8]
+    successor: weakref.ref[NDArray[Any]] | None = None
+    changed: NDArray[Any] | None = None
+
+    def precedes(self, vector: NDArray[Any] | None) -> bool:
+        return vector is not None and self.successor is not None and self.successor() is vector
+
+    def lend(self, length: int, dtype: DTypeLike) -> NDArray[Any]:
+        """A vector in this memory, which is unused again when the last view of it is gone."""
+        self.successor = self.changed = None
+        # Through a memoryview, or numpy would let views refer to the block and not to the vector.
+        vector: NDArray[Any] = np.frombuffer(self.memory.data, dtype, length)
+        _used[key := id(vector)] = self
+        # Not at exit, when a thread may still read the vector.
+        weakref.finalize(vector, lambda: _unused.append(_used.pop(key))).atexit = False
+        return vector
+
+
+def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:
+    """An unused or new block for so many bytes; if possible, the one that precedes a vector."""
+    fitting = [each for each in _unused[::-1] if 0 <= len(each.memory) - size <= 2 * _SLACK_BYTES]
+    fitting.sort(key=lambda each: (not each.precedes(successor), each.successor is not None))
+    for block in fitting:
+        with suppress(ValueError):  # another thread has taken it
+            _unused.remove(block)
+            return block
+    _unused.clear()  # so that blocks of other sizes do not pile up
+    return _Block(np.empty(size + _SLACK_BYTES, np.uint8))
 
 
 def spooled(vector: NDArray[Any]) -> NDArray[Any]:

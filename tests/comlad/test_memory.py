@@ -1,3 +1,4 @@
+import ctypes
 import platform
 import subprocess
 import sys
@@ -8,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 
-from comlad.memory import recycled, reserve, spool_to, spooled
+from comlad.memory import patched, recycled, reserve, spool_to, spooled
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs glibc"
@@ -24,7 +25,7 @@ def run(program: str) -> float:
 def test_memory_is_recycled_only_when_no_view_of_it_is_left(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad.memory._unused", {})
+    monkeypatch.setattr("comlad.memory._unused", [])
     first = recycled(2**23, np.float32)
     first[0], address = 7, first.ctypes.data
     views = [first[1:][1:], np.frombuffer(first[1:].view(np.uint8).data[4:].toreadonly(), "<f4")]
@@ -37,6 +38,42 @@ def test_memory_is_recycled_only_when_no_view_of_it_is_left(
 
     assert address not in [other.ctypes.data for other in others]
     assert recycled(2**23 + 50, np.float32)[0] == 7
+
+
+@pytest.fixture
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.memory._unused", [])
+    monkeypatch.setattr("comlad.memory._MAX_KEPT_BYTES", 8)
+
+
+@pytest.mark.usefixtures("small_blocks")
+def test_patched_vectors_are_copies_whichever_are_kept_or_overwritten() -> None:
+    rng = np.random.default_rng(0)
+    pairs = [(np.zeros(64), np.zeros(64)) for _ in range(3)]
+    for step in range(3000):
+        source, other = rng.integers(3, size=2)
+        indices = rng.choice(64, rng.integers(7), replace=False)
+        values, expected = rng.random(len(indices)), pairs[source][1].copy()
+        expected[indices] = values
+
+        pairs[source if step % 4 else other] = patched(pairs[source][0], indices, values), expected
+        indices.fill(0)
+        if step % 7 == 0:
+            recycled(64, np.float64).fill(np.nan)
+
+        assert all(np.array_equal(*pair) for pair in pairs)
+
+
+@pytest.mark.usefixtures("small_blocks")
+def test_a_series_of_patches_leaves_other_numbers_untouched() -> None:
+    one = np.ones(1)
+    vector = patched(np.zeros(64), np.array([0]), one)
+    address = vector.ctypes.data
+    vector = patched(vector, np.array([1]), one)
+    ctypes.c_double.from_address(address + 8 * 3).value = 7  # in the unused block
+
+    assert patched(vector, np.array([2]), one)[:5].tolist() == [1, 1, 1, 7, 0]
+    assert not vector.flags.writeable
 
 
 @pytest.fixture

@@ -250,8 +250,12 @@ class Prepared:
     @cached_property
     def steps_on_mask(self) -> bool:
         """True if a round changes the model only in the coordinates of its common mask."""
-        step = self.experiment.step
-        return self.aggregates_mask and type(step) is Sgd and step.is_plain
+        return self.aggregates_mask and self.has_plain_step
+
+    @cached_property
+    def has_plain_step(self) -> bool:
+        """True if a round changes the model only where the aggregate is not zero."""
+        return type(step := self.experiment.step) is Sgd and step.is_plain
 
     @cached_property
     def sparse_rule(self) -> SparseAggregator | None:

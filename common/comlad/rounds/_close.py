@@ -22,7 +22,13 @@ from comlad.rounds._downlink import next_sent
 from comlad.rounds._plan import LastAccepted, ServerState
 from comlad.rounds._quorum import expected_byzantine, skip_reason
 from comlad.rounds._replies import Replies
-from comlad.rounds._sparse_rule import aggregate_sparse, clipped, sparse_squared_distances
+from comlad.rounds._sparse_rule import (
+    aggregate_nonzero,
+    aggregate_sparse,
+    are_few,
+    clipped,
+    sparse_squared_distances,
+)
 from comlad.rounds._step import empty_aggregate, take_step
 from comlad.rounds._weights import first_samples, round_weights
 
@@ -38,12 +44,14 @@ class Outcome:
         distances: By device id, how far the vector that the rule was given lay from the aggregate,
             ‖v_i − g_t‖; infinite or NaN on overflow. Empty if they were not measured, the round
             was skipped, or the gradient code was decoded.
+        columns: The only coordinates of the model that may have changed, ascending; None: all.
     """
 
     skipped: str | None = None
     suspects: tuple[int, ...] = ()
     decode_failed: bool = False
     distances: Mapping[int, float] = field(default_factory=dict)
+    columns: NDArray[np.int64] | None = field(default=None, compare=False)
 
 
 # Byzantine vectors may overflow, which does no harm: the new model is checked.
@@ -71,8 +79,8 @@ def close_round(
         state = replace(state, samples=first_samples(replies.prepared, state.samples, samples))
     prepared, closing = replies.prepared, _Closing(state, replies, measured)
     try:
-        aggregate, columns = closing.aggregate(), replies.columns
-        if columns is not None and (prepared.keeps_aggregate or not prepared.steps_on_mask):
+        aggregate, columns = closing.aggregate(), closing.columns
+        if columns is not None and (prepared.keeps_aggregate or not prepared.has_plain_step):
             aggregate, columns = closing.with_zeros(aggregate, columns), None
         is_spare = closing.owns_aggregate and not prepared.keeps_aggregate
         model, step_state = take_step(prepared, state, aggregate, columns, is_spare)
@@ -80,7 +88,9 @@ def close_round(
         return closing.skipped(str(error))
     sent, mask_key = state.sent, replies.plan.common_mask_key
     if sent is not None:
-        sent = next_sent(prepared, sent, (state.model, model), state.round, mask_key)
+        sent = next_sent(
+            prepared, sent, (state.model, model), state.round, mask_key, columns=columns
+        )
     new_state = ServerState(
         round=state.round + 1,
         model=model,
@@ -92,7 +102,8 @@ def close_round(
         samples=state.samples,
         sent=sent,
     )
-    return new_state, closing.outcome
+    outcome = closing.outcome if columns is None else replace(closing.outcome, columns=columns)
+    return new_state, outcome
 
 
 class _Closing:
@@ -109,6 +120,7 @@ class _Closing:
         self.decoder_state = state.decoder_state
         self.outcome = Outcome()
         self.owns_aggregate = False  # an array that a rule returns may still be the rule's
+        self.columns = replies.columns  # of the aggregate, which is zero elsewhere; None: all
         previous, columns = state.aggregate, replies.columns
         self._context = Context(
             f=expected_byzantine(prepared, replies.count),
@@ -119,7 +131,7 @@ class _Closing:
         )
 
     def aggregate(self) -> NDArray[np.float64]:
-        """The aggregate g_t, or the decoded mean; shape (Q,), or that of `Replies.columns`.
+        """The aggregate g_t, or the decoded mean; shape (Q,), or that of `columns`.
 
         Raises:
             ConfigError: Why the round must be skipped.
@@ -179,9 +191,12 @@ class _Closing:
         given = vectors
         for clipping in prepared.experiment.aggregator.before:
             given = clipped(clipping, given, self._context, prepared.dtype)
-        aggregate = aggregate_sparse(rule, given, self._context, self._empty_aggregate())
+        if prepared.has_plain_step and are_few(given, prepared.width):
+            self.columns, aggregate = aggregate_nonzero(rule, given, self._context, prepared.width)
+        else:
+            aggregate = aggregate_sparse(rule, given, self._context, self._empty_aggregate())
         if self._measured:
-            self._set_distances(sparse_squared_distances(vectors, aggregate))
+            self._set_distances(sparse_squared_distances(vectors, aggregate, self.columns))
         return aggregate
 
     def _reconstruct(self, vectors: NDArray[Any]) -> None:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from comlad.compression import Draws, Payload, TopK, encode_indices, mask_for, max_index_bytes
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.memory import recycled
+from comlad.memory import patched, recycled
 from comlad.rng import Stream, run_generator
 
 _Model = NDArray[Any]
@@ -111,6 +111,8 @@ def next_sent(
     models: tuple[_Model, _Model],
     round: int,
     mask_key: bytes,
+    *,
+    columns: _Indices | None,
 ) -> SentModel:
     """w_{t+1} = w_t + C(x_{t+1} − w_t).
 
@@ -120,6 +122,7 @@ def next_sent(
         models: x_t and x_{t+1}.
         round: t.
         mask_key: That of the round's common mask, if it has one.
+        columns: The only coordinates in which the two models may differ; None: all.
     """
     experiment, (before, model) = prepared.experiment, models
     draws = Draws(partial(run_generator, experiment.seed, Stream.DOWNLINK, round))
@@ -129,7 +132,7 @@ def next_sent(
     elif prepared.steps_on_mask:
         kept, code = mask_for(experiment.compressor, len(model), mask_key), b""
     else:
-        kept, mask_key = _few_changed(prepared, before, model), b""
+        kept, mask_key = _few_changed(prepared, before, model, columns), b""
         code = b"" if kept is None else encode_indices(kept, len(model))
     if kept is None:
         difference = np.subtract(model, sent.model, out=recycled(len(model), model.dtype))
@@ -140,14 +143,11 @@ def next_sent(
     return sent.after(Payload(change.values, change.value_bytes, kept, code), mask_key)
 
 
-def add_change(model: _Model, change: Payload, *, in_place: bool = False) -> _Model:
+def add_change(model: _Model, change: Payload) -> _Model:
     """The sum w + C(x − w), which server and devices must compute alike."""
-    total = model if in_place else recycled(len(model), model.dtype)
-    if change.indices is None:
-        np.add(model, change.values, out=total)
-    else:
-        total[:] = model
-        total[change.indices] += change.values
+    if change.indices is not None:
+        return patched(model, change.indices, model[change.indices] + change.values)
+    total: _Model = np.add(model, change.values, out=recycled(len(model), model.dtype))
     return total
 
 
@@ -156,12 +156,16 @@ def model_checksum(model: _Model) -> int:
     return zlib.crc32(_bytes_of(model))
 
 
-def _few_changed(prepared: Prepared, before: _Model, model: _Model) -> _Indices | None:
+def _few_changed(
+    prepared: Prepared, before: _Model, model: _Model, columns: _Indices | None
+) -> _Indices | None:
     """The coordinates that a step has changed; None unless to send only these is shorter."""
-    changed, size = model != before, prepared.experiment.downlink.quantizer.max_bytes
-    count = int(np.count_nonzero(changed))
+    changed = model != before if columns is None else model[columns] != before[columns]
+    count, size = int(np.count_nonzero(changed)), prepared.experiment.downlink.quantizer.max_bytes
     is_shorter = size(count) + max_index_bytes(len(model), count) < size(len(model))
-    return np.flatnonzero(changed) if count and is_shorter else None
+    if not (count and is_shorter):
+        return None
+    return np.flatnonzero(changed) if columns is None else columns[changed]
 
 
 def _bytes_of(model: _Model) -> memoryview:

@@ -1,6 +1,6 @@
 """Aggregate sparse vectors without a matrix of shape (n, Q), for which memory may not suffice."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -27,9 +27,35 @@ def aggregate_sparse(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, out: NDArray[Any]
 ) -> NDArray[Any]:
     """Write the aggregate of the vectors into `out`, shape (Q,), and return that."""
+    for start, part in _parts(rule, vectors, context, len(out)):
+        out[start : start + len(part)] = part
+    return out
+
+
+def are_few(vectors: Sequence[SparseVector], dimension: int) -> bool:
+    """Check that `aggregate_nonzero` saves time and memory: a long aggregate is mostly zero."""
+    return dimension >= _WIDTH and sum(len(each.indices) for each in vectors) <= dimension / 8
+
+
+def aggregate_nonzero(
+    rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
+) -> SparseVector:
+    """The aggregate of the vectors without its zeros."""
+    indices, values = [], []
+    for start, part in _parts(rule, vectors, context, dimension):
+        nonzero = np.flatnonzero(part != 0)  # several times as fast as of the floats
+        indices.append(start + nonzero)
+        values.append(part[nonzero])
+    return SparseVector(np.concatenate(indices), np.concatenate(values))
+
+
+def _parts(
+    rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
+) -> Iterator[tuple[int, NDArray[np.float64]]]:
+    """The first coordinate and the aggregate of each block."""
     sent = sum(len(vector.indices) for vector in vectors)
-    count = 1 + max(sent // _BLOCK, len(out) // _WIDTH)
-    bounds = np.linspace(0, len(out), count + 1).astype(int).tolist()
+    count = 1 + max(sent // _BLOCK, dimension // _WIDTH)
+    bounds = np.linspace(0, dimension, count + 1).astype(int).tolist()
     cuts = [(vector, np.searchsorted(vector.indices, bounds)) for vector in vectors]
     previous = context.previous
     for block, (start, end) in enumerate(pairwise(bounds)):
@@ -38,14 +64,14 @@ def aggregate_sparse(
         part = replace(context, previous=None if previous is None else previous[start:end])
         if context.weights is not None:
             part = replace(part, weights=context.weights.repeat([*map(len, values)]))
-        out[start:end] = rule.aggregate_sparse(
+        aggregate = rule.aggregate_sparse(
             np.concatenate(indices, dtype=np.int64) - start,
             np.concatenate(values, dtype=np.float64),
             context.count(vectors),
             end - start,
             part,
         )
-    return out
+        yield start, aggregate
 
 
 def clipped(
@@ -57,17 +83,23 @@ def clipped(
 
 
 def sparse_squared_distances(
-    vectors: Sequence[SparseVector], aggregate: NDArray[np.float64]
+    vectors: Sequence[SparseVector], aggregate: NDArray[Any], columns: NDArray[Any] | None = None
 ) -> NDArray[np.float64]:
     """‖v_i − g‖² of each vector, in time proportional to its values.
 
     Where a vector is zero, the aggregate adds ‖g‖² less its squares at the vector's indices. The
-    distance is then exact to about 1e-8 ‖g‖.
+    distance is then exact to about 1e-8 ‖g‖. With `columns`, g has its values there and is zero
+    elsewhere.
     """
     parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
     whole, squares = sum(float(part @ part) for part in parts), []
     for indices, values in vectors:
-        there = aggregate[indices].astype(np.float64, copy=False)
+        if columns is None:
+            there = aggregate[indices].astype(np.float64, copy=False)
+        else:
+            there = np.zeros(len(indices))
+            _, own, others = np.intersect1d(indices, columns, True, return_indices=True)
+            there[own] = aggregate[others]
         rest = max(whole - float(there @ there), 0.0)
         there -= values
         squares.append(rest + there @ there)

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.memory import recycled
+from comlad.memory import patched, recycled
 from comlad.rounds._plan import ServerState
 from comlad.steps import Adam, Sgd, StepState, blocks
 
@@ -50,12 +50,7 @@ def take_step(
         model = model.astype(dtype, copy=False)
     if not all(map(_is_finite, (model, *step_state.values()))):
         raise ConfigError("the new model or the step's state would not be finite")
-    if columns is None:
-        return model, step_state
-    whole = recycled(len(state.model), dtype)
-    whole[:] = state.model
-    whole[columns] = model
-    return whole, step_state
+    return model if columns is None else patched(state.model, columns, model), step_state
 
 
 def _is_finite(array: NDArray[np.float64]) -> bool:
@@ -65,8 +60,10 @@ def _is_finite(array: NDArray[np.float64]) -> bool:
 
 
 @np.errstate(over="ignore")
-def update_norm(model: NDArray[np.float64], new_model: NDArray[np.float64]) -> float:
-    """‖x_{t+1} − x_t‖₂; infinite if its square overflows."""
+def update_norm(model: _Vector, new_model: _Vector, columns: _Vector | None = None) -> float:
+    """‖x_{t+1} − x_t‖₂ of models that differ only in `columns`; inf if its square overflows."""
+    if columns is not None:
+        model, new_model = model[columns], new_model[columns]
     total = 0.0
     for block in blocks(len(model)):
         change = new_model[block] - model[block]

@@ -288,7 +288,7 @@ class Session:
         sent = opened.byte_count.totals()
         return RoundRecord(
             round=state.round - 1,
-            update_norm=finite(update_norm(opened.model, state.model)),
+            update_norm=finite(update_norm(opened.model, state.model, outcome.columns)),
             attendance=attendance,
             bytes=sent,
             device_bytes=opened.byte_count.by_device(),

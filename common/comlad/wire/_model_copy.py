@@ -60,8 +60,8 @@ class ModelCopy:
         if len(message.updates) > MAX_UPDATES:
             raise MessageError(f"{len(message.updates)} updates: must be at most {MAX_UPDATES}")
         model = self._sent.model
-        for number, update in enumerate(message.updates):
-            model = add_change(model, self._read(update), in_place=number > 0)
+        for update in message.updates:
+            model = add_change(model, self._read(update))
         if message.HasField("crc32") and (own := model_checksum(model)) != message.crc32:
             self._sent = None
             raise ModelMismatchError(

@@ -11,6 +11,7 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.compression import decode_indices, mask_scope
 from comlad.errors import MessageError
 from comlad.estimators import keeps_device_state
+from comlad.memory import patched
 from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
@@ -194,9 +195,8 @@ class RoundDecoder:
         if rest or count > self._dimension:
             requirement = f"must be at most {self._dimension} whole {kind} numbers"
             raise MessageError(f"a change of {len(data)} bytes: {requirement}")
-        model = previous.model.copy()
-        model[decode_indices(change.indices, count, self._dimension)] = np.frombuffer(data, dtype)
-        return model
+        changed = decode_indices(change.indices, count, self._dimension)
+        return patched(previous.model, changed, np.frombuffer(data, dtype))
 
     def _decode_permutation(self, data: bytes) -> NDArray[np.intp]:
         if len(data) != (right := self._device_count * self._index_type.itemsize):

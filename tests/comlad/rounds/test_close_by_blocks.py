@@ -11,7 +11,7 @@ from comlad.aggregation import Aggregation, Context, Rows
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
 from comlad.rounds import Replies, close_round, initial_state, plan_round
-from comlad.session import simulate
+from comlad.session import Simulation, simulate
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
@@ -71,6 +71,38 @@ def test_a_run_has_the_bits_that_a_matrix_gives(
     monkeypatch.delattr(Replies, "take_vectors")
 
     assert run() == expected
+
+
+@pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
+@pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "turns"])
+def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
+    kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> tuple[list[Any], list[Any], Any]:
+        prepared = experiment(
+            2000,
+            compressor={"kind": kind, "keep": 10},
+            estimator={"kind": "plain", "biased": True},
+            aggregator={"kind": rule},
+            downlink={"bits": 2},
+            evaluation={"distances": 1},
+        )
+        simulation, exact, close = Simulation(prepared), [], []
+        for _ in range(6):
+            record = simulation.record(closed := simulation.run_round())
+            sent = closed.state.sent
+            assert sent is not None
+            exact.append((closed.state.model.tobytes(), sent.model.tobytes(), sent.id))
+            close += [record.update_norm, *closed.outcome.distances.values()]
+        return exact, close, closed.outcome.columns
+
+    exact, close, _ = run()
+    monkeypatch.setattr("comlad.rounds._sparse_rule._WIDTH", 500)
+    monkeypatch.setattr("comlad.memory._MAX_KEPT_BYTES", 8000)
+    *found, columns = run()
+
+    assert found == [exact, pytest.approx(close)]
+    assert len(columns) < 250
 
 
 def test_a_round_takes_memory_for_the_new_model_only(monkeypatch: pytest.MonkeyPatch) -> None:
