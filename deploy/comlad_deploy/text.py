@@ -128,6 +128,9 @@ def _describe_privacy(privacy: Mapping[str, Any]) -> list[str]:
     if privacy["mode"] == "protected":
         limits = wrap(f"not covered: {'; '.join(privacy['not_covered'])}", 88)
         details = [f"against {privacy['against']}", *limits]
+    if "planned" in privacy:
+        more = "at most, since rounds were sent again: planned were {epsilon:g} in {rounds} rounds"
+        details.insert(0, more.format(**privacy["planned"]))
     return [f"  privacy   {promise.format(**privacy)}", *(f"{'':12}{line}" for line in details)]
 
 

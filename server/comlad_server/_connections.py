@@ -16,6 +16,7 @@ from comlad_server._events import Event, FaultEvents, Observer
 from comlad_server._late_devices import LateDevices
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
 from comlad_server._link import LinkCounter
+from comlad_server._sent_rounds import SentRounds
 from comlad_server._stream import Stream
 from comlad_server.checkpoints import ServerTotals
 
@@ -36,6 +37,7 @@ class Connections:
             peers that were rejected before they joined.
         observe: Called with events.
         links: The counter of the network interfaces; None: they are not counted.
+        sent_rounds: The count of a protected run.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class Connections:
         totals: ServerTotals,
         observe: Observer,
         links: LinkCounter | None = None,
+        sent_rounds: SentRounds | None = None,
     ) -> None:
         self.ready: set[Stream] = set()  # streams that have sent Ready, and are sent rounds
         self.ready_devices: set[int] = set()  # the ids of the devices on them
@@ -59,6 +62,7 @@ class Connections:
         self._observe = observe
         self._fault_events = FaultEvents(observe)
         self._links = links
+        self._sent_rounds = sent_rounds
         self._streams: dict[int, Stream] = {}  # all that have joined, by device
         self._tokens: dict[bytes, Stream] = {}  # the same, by token
         self._stragglers = StragglerPolicy(devices)
@@ -86,6 +90,8 @@ class Connections:
 
     def _send_round(self, stream: Stream, opened: OpenRound) -> None:
         """The stream writes `Broadcast.messages` to gRPC in the background."""
+        if self._sent_rounds is not None:
+            self._sent_rounds.add(stream.devices)
         stream.rejections.round_sent()
         stream.send_round(opened.broadcast, self._byte_count)
 

@@ -16,6 +16,7 @@ from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.prediction import describe_model
 from comlad.rounds import ReplyCount, first_samples, quorum_shortfall
+from comlad.runs import privacy_promise
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._audits import Audits, secret_generator
 from comlad_server._connections import Connections
@@ -76,7 +77,9 @@ class TrainingRun:
             self._totals.restore(resumed, results.repeated_rounds)
         # The last round until it is recorded, its seconds of waiting for replies, and of closing.
         self._closed: tuple[ClosedRound, float, float] | None = None
-        self.connections = Connections(self._devices, self._totals, observe, links)
+        self.connections = Connections(
+            self._devices, self._totals, observe, links, results.sent_rounds
+        )
         self.audits: Audits | None = None
         if (auditor := self._session.auditor) is not None:
             self.audits = Audits(
@@ -133,6 +136,8 @@ class TrainingRun:
             await self._checkpoints.write_last(session)
             summary = session.summary("processes", seconds, versions(), self._totals.strangers)
             summary |= {"transport": self._transport} | self._totals.summary()
+            if (sent := self._results.sent_rounds) is not None:
+                summary["privacy"] = privacy_promise(self._prepared.experiment, sent.most)
             description = describe_model(self._prepared, session.recorded_model)
             self._results.finish(summary, session.recorded_model, self._objective, description)
         for warning in summary.get("warnings", ()):

@@ -24,6 +24,7 @@ from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays, Objective, Pretrained
 from comlad.runs import RoundRecord, read_summary
 from comlad_server._checkpoint_files import save_model
+from comlad_server._sent_rounds import SENT_ROUNDS, SentRounds
 from comlad_server.audit_files import AUDITS, chained, last_link, remove_audits
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 
@@ -46,7 +47,7 @@ class Results:
         experiment: The experiment with all defaults.
         resumed: The checkpoint from which the run continues.
         keeps_findings: Whether a run of the same experiment that ended before its first checkpoint
-            is continued, so that devices that it has caught stay out.
+            is continued, so that devices that it has caught stay out, and its sent rounds count.
 
     Raises:
         ConfigError: The directory cannot be written to, another run writes there, or rounds before
@@ -69,6 +70,7 @@ class Results:
         self.directory = directory
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # closed after the checkpoint, to be run again
+        self.sent_rounds: SentRounds | None = None  # of a protected run
         try:
             directory.mkdir(parents=True, exist_ok=True)
             self._rounds = (directory / "rounds.jsonl").open("ab+", buffering=0)
@@ -77,10 +79,13 @@ class Results:
                 _set_aside_unfinished_run(directory)
                 if not (keeps_findings and _has_experiment(directory, experiment)):
                     remove_audits(directory)
+                    (directory / SENT_ROUNDS).unlink(missing_ok=True)
                 self._rounds.truncate(0)
                 self._rounds.seek(0)
             else:
                 self._rewind(resumed, experiment)
+            if experiment.privacy is not None and experiment.privacy.is_protected:
+                self.sent_rounds = SentRounds(directory, self.rounds + self.repeated_rounds)
             # The digest of all lines so far; None: lines have none.
             self._chain = None if experiment.audit is None else last_link(directory)
             for stale in (
@@ -109,6 +114,8 @@ class Results:
 
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
+        if self.sent_rounds is not None:
+            self.sent_rounds.close()
         self._rounds.close()
 
     def add_round(self, record: RoundRecord) -> None:
@@ -236,7 +243,7 @@ def _set_aside_unfinished_run(directory: Path) -> None:
     if _can_be_resumed(directory):
         shutil.rmtree(earlier, ignore_errors=True)
         earlier.mkdir()
-        for name in ("rounds.jsonl", "experiment.toml"):
+        for name in ("rounds.jsonl", "experiment.toml", SENT_ROUNDS):
             with suppress(FileNotFoundError):
                 shutil.copy(directory / name, earlier)
         checkpoints.rename(earlier / checkpoints.name)

@@ -27,12 +27,15 @@ from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, with_device_data
 from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS
+from comlad.privacy import epsilon_of
 from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
 from comlad.wire import encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.view.report import report
 from comlad_device.connection import ServerRefusedError
+from comlad_server._sent_rounds import SentRounds
+from comlad_server.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
 _KILLED = """
@@ -156,6 +159,27 @@ def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
             server.finish()
 
 
+def test_counts_sent_rounds_over_restarts_without_a_checkpoint(tmp_path: Path) -> None:
+    experiment, counts = prepare(read_experiment(private_tables())).experiment, []
+
+    for resumes in (False, True, True, False):
+        with Results(tmp_path, experiment, None, resumes) as results:
+            assert results.sent_rounds is not None
+            for ids in ([0], [1], [1]):  # device 1 joins again during the round
+                results.sent_rounds.add(ids)
+            counts.append(results.sent_rounds.most)
+
+    assert counts == [2, 4, 6, 2]
+
+
+def test_a_killed_server_forgets_no_sent_round(tmp_path: Path) -> None:
+    killed = SentRounds(tmp_path, 0)
+    for _ in range(17):
+        killed.add([0])
+
+    assert SentRounds(tmp_path, 0).most == 17 + 15
+
+
 def test_kubernetes_only_simulates(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="keep no ledger"):
         Deployment(read_experiment(private_tables("privacy={epsilon=1}")), data="{device}.csv")
@@ -215,5 +239,10 @@ def test_the_ledger_counts_over_restarts_of_device_and_server(tmp_path: Path) ->
         "protected",
         entry()["noise"],
     )
+    assert summary["privacy"]["rounds"] == 3 + 3
+    assert summary["privacy"]["epsilon"] == pytest.approx(
+        epsilon_of(entry()["mu_squared"] ** 0.5, 1e-5), abs=1e-4
+    )
     report(server.out, replay=True)
+    assert "planned were 2 in 4 rounds" in (server.out / "report.txt").read_text()
     assert "cannot be repeated: its noise is secret" in (server.out / "report.txt").read_text()

@@ -33,7 +33,7 @@ from comlad.runs._records import (
     read_attendance,
 )
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
-from comlad.runs._summary import check_steps, made_no_step, model_sha256, summarise
+from comlad.runs._summary import check_steps, made_no_step, model_sha256, privacy_promise, summarise
 from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals
 
 __all__ = [
@@ -71,6 +71,7 @@ __all__ = [
     "metrics_to_json",
     "model_sha256",
     "printable",
+    "privacy_promise",
     "read_attendance",
     "read_summary",
     "reading",

@@ -10,7 +10,8 @@ from numpy.typing import NDArray
 from comlad.coding import DecodableCoding
 from comlad.errors import RoundError
 from comlad.estimators import can_recover_fully, is_stateful
-from comlad.experiment import Prepared, Privacy, byzantine_devices, write_experiment
+from comlad.experiment import Experiment, Prepared, byzantine_devices, write_experiment
+from comlad.privacy import epsilon_of
 from comlad.rounds import ServerState
 from comlad.runs._bytes import overhead
 from comlad.runs._metrics import Metrics, metrics_to_json
@@ -56,7 +57,7 @@ def summarise(
     if state.samples:
         result["weights"] = _weights(prepared, state)
     if experiment.privacy is not None:
-        result["privacy"] = _promise(experiment.privacy, experiment.rounds)
+        result["privacy"] = privacy_promise(experiment)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
     result |= _about_devices(prepared, totals)
@@ -119,25 +120,36 @@ def _weights(prepared: Prepared, state: ServerState) -> dict[str, Any]:
     }
 
 
-def _promise(privacy: Privacy, rounds: int) -> dict[str, Any]:
-    """The promise of [privacy] for a run of so many rounds, and its limits."""
+def privacy_promise(experiment: Experiment, sent: int = 0) -> dict[str, Any]:
+    """The key `privacy` of a summary: the promise and its limits.
+
+    Args:
+        experiment: One with [privacy].
+        sent: The most rounds that a device was sent; more than planned raise ε.
+    """
+    privacy, rounds = experiment.privacy, experiment.rounds
+    assert privacy is not None
+    sigma = privacy.sigma(rounds)
+    spent: dict[str, Any] = {"epsilon": privacy.epsilon, "rounds": rounds}
+    if sent > rounds:
+        epsilon = epsilon_of(sent**0.5 / sigma, privacy.delta)
+        spent = {"epsilon": float(np.ceil(1e4 * epsilon) / 1e4), "rounds": sent, "planned": spent}
     everybody = "the server, other devices, readers of the model"
     return {
         "mode": privacy.mode,
-        "epsilon": privacy.epsilon,
+        **spent,
         "delta": privacy.delta,
         "unit": "record",
         "neighbours": "one record replaced by an empty one",
         "against": everybody if privacy.is_protected else "nobody",
         "clip": privacy.clip,
-        "noise": privacy.sigma(rounds),
-        "rounds": rounds,
+        "noise": sigma,
         "sampling": "all records",
         "not_covered": [
             "choices made by looking at the data",
             "time that a device takes",
             "earlier runs without a ledger",
-            "other runs and rounds repeated after a restart (the ledgers add them)",
+            "other runs (the ledgers add them)",
             "the number of records and the columns",
             "the server's own samples",
         ],

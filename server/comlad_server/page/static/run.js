@@ -83,7 +83,7 @@ function describeAudits({ audited, devices }) {
 function describePrivacy({ privacy: { epsilon, delta, mode }, rounds }) {
   const promise = `ε = ${epsilon}, δ = ${delta} for each record in ${plural(rounds, 'round')}`;
   return mode === 'protected'
-    ? `Privacy: ${promise}. The devices' ledgers add other runs and repeated rounds.`
+    ? `Privacy as planned: ${promise}. The report and the devices' ledgers add repeated rounds.`
     : `Privacy SIMULATED (${promise}): the noise follows from the seed and protects nobody.`;
 }
 
