@@ -28,7 +28,7 @@ __all__ = ["measure"]
 _TEXT = """\
 The cost of [`[privacy]`](privacy.md). The runs are a softmax regression of the digits on five
 devices, under NNM and trimmed mean; times are those of a round. In the protected one each device
-is a process that draws secret noise, and waits until its ledger is on the disk. For networks it is
+is a process that draws secret noise, and keeps a ledger with budget to spare. For networks it is
 the CPU time of 512 images of 28×28 pixels: one gradient of all, or the clipped gradient of each."""
 
 _DEVICES = 5
@@ -81,7 +81,7 @@ def _round_over_grpc(tables: dict[str, Any]) -> float:
         for i in range(_DEVICES):
             options = ["--device", str(i), "--data", f"{directory}/device-{i}{test.suffix}"]
             if "privacy" in tables:
-                options += ["--ledger", f"{directory}/{i}.jsonl", "--max-epsilon", "8"]
+                options += ["--ledger", f"{directory}/{i}.jsonl", "--max-epsilon", "10"]
             start(device_command("comlad_device", address, options))
         server.communicate(timeout=120)
         summary = json.loads((directory / "out" / "summary.json").read_text("utf-8"))

@@ -130,6 +130,8 @@ class Client:
                 self._files.delete()
             return rounds
         finally:
+            if self.ledger is not None:
+                self.ledger.settle()
             self._close_files()
 
     async def _train_until_over(self) -> int:

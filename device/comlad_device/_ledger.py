@@ -3,6 +3,9 @@
 It never says less than what was sent: a round is on the disk before its vector is computed. Each
 run has a line of JSON, which is overwritten in place. All lines have the same length, so that each
 lies within one sector of the disk, and no other run's line is ever written again.
+
+So that not every round waits for the disk, some are booked in advance. Those that were not used
+are taken back, unless the process is killed.
 """
 
 import fcntl
@@ -25,6 +28,8 @@ logger = logging.getLogger(__name__)
 _LINE_BYTES = 256
 # So that a run with the ε of the budget has its last round, however T/σ² is rounded.
 _ROUNDING = 1e-12
+# The largest part of a run that is booked in advance.
+_AHEAD = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +84,9 @@ class Ledger:
         check_guarantee(max_epsilon, delta, ("--max-epsilon", "--delta"))
         self.max_epsilon, self.delta, self._path = max_epsilon, delta, path
         self._budget = mu_of(max_epsilon, delta) ** 2 * (1 + _ROUNDING)
+        self._current: int | None = None  # the line of the run that was joined
+        self._planned = 0  # its rounds
+        self._ahead = 0  # rounds that the disk has beyond `_entries`
         with self._writing(), ExitStack() as on_error:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
             on_error.callback(self.close)
@@ -91,10 +99,19 @@ class Ledger:
             self._entries = self._read()
             _sync_directory(path.resolve().parent)
             on_error.pop_all()
-        self._current: int | None = None  # the line of the run that was joined
+        if not self._entries:  # a relative path in another directory would renew the budget
+            logger.warning(
+                "%s is a new ledger: right only if these records have no other", path.absolute()
+            )
 
     def close(self) -> None:
         os.close(self._file)
+
+    def settle(self) -> None:
+        """Take back the rounds that were booked in advance, if the file can be written."""
+        if self._current is not None and self._ahead:
+            with suppress(ConfigError):
+                self._write(self._current, self._entries[self._current])
 
     @property
     def epsilon(self) -> float:
@@ -107,6 +124,7 @@ class Ledger:
         Raises:
             ConfigError: Its remaining rounds would exceed the budget.
         """
+        self.settle()
         entries = self._entries
         # A line without rounds is used again, so that a server cannot fill the disk with them.
         line = len(entries) - bool(entries and not entries[-1].rounds)
@@ -121,7 +139,7 @@ class Ledger:
                 f"{self._epsilon(total):.4g} at delta = {self.delta:g}; nothing is sent"
             )
         self._write(line, run)
-        self._current = line
+        self._current, self._planned = line, rounds
 
     def spend(self) -> int:
         """Enter one more round of the run; returns their number.
@@ -136,8 +154,16 @@ class Ledger:
                 f"--max-epsilon {self.max_epsilon:g}: {self.epsilon:.4g} is spent after "
                 f"{run.rounds} rounds of this run, and one more would exceed it; leaving the run"
             )
-        self._write(self._current, replace(run, rounds=run.rounds + 1))
-        return run.rounds + 1
+        run = replace(run, rounds=run.rounds + 1)
+        if self._ahead:
+            self._check_file()
+            self._entries[self._current], self._ahead = run, self._ahead - 1
+        else:
+            # A kill loses them, so no more than the budget has beyond this run.
+            left = self._planned - run.rounds
+            spare = (self._budget - self._spent) * run.noise**2 - 1 - left
+            self._write(self._current, run, max(int(min(_AHEAD * self._planned, left, spare)), 0))
+        return run.rounds
 
     def finish(self) -> None:
         """End the run, if one was joined: the same experiment is a new run from now on."""
@@ -168,17 +194,22 @@ class Ledger:
                 raise self._error(f"line {number} is damaged: must be as comlad-device wrote it")
         return entries
 
-    def _write(self, line: int, entry: Entry) -> None:
-        data = entry.line()
+    def _write(self, line: int, entry: Entry, ahead: int = 0) -> None:
+        self._ahead = 0  # after an error nothing is known to be booked
+        data = replace(entry, rounds=entry.rounds + ahead).line()
         assert len(data) == _LINE_BYTES
+        self._check_file()
         with self._writing():
-            if not os.path.samestat(self._path.stat(), os.fstat(self._file)):
-                raise self._error("was replaced while it was in use")
             if os.pwrite(self._file, data, line * _LINE_BYTES) < len(data):
                 os.ftruncate(self._file, len(self._entries) * _LINE_BYTES)
                 raise self._error("cannot be written (no room for a line)")
             os.fsync(self._file)
-        self._entries[line : line + 1] = [entry]
+        self._entries[line : line + 1], self._ahead = [entry], ahead
+
+    def _check_file(self) -> None:
+        with self._writing():
+            if not os.path.samestat(self._path.stat(), os.fstat(self._file)):
+                raise self._error("was replaced while it was in use")
 
     @contextmanager
     def _writing(self) -> Iterator[None]:

@@ -74,7 +74,7 @@ class OwnData:
             if own.is_empty is not None and own.is_empty.any():
                 logger.warning(
                     "device %d: %d of %d samples add nothing, since their %r is none of the "
-                    "experiment's classes, or no number; the first is sample %d",
+                    "experiment's classes, or a value is no number; the first is sample %d",
                     *(device, own.is_empty.sum(), len(own.labels), welcome.problem.label),
                     own.is_empty.argmax() + 1,
                 )

@@ -75,6 +75,7 @@ def _add_privacy_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _client_with_own_data(options: argparse.Namespace) -> "Client":
+    from comlad.datasets import DEVICE_ID
     from comlad.experiment import NO_REPORTS
     from comlad_device._ledger import Ledger
 
@@ -84,6 +85,11 @@ def _client_with_own_data(options: argparse.Namespace) -> "Client":
         return client
     if None in (options.ledger, options.max_epsilon, options.data):
         raise ConfigError("--ledger FILE, --max-epsilon E and --data DATA: must be given together")
+    if DEVICE_ID in options.data and not client.devices:
+        raise ConfigError(
+            f"--device is missing: must be given with --ledger and {DEVICE_ID} in --data, or the "
+            "server could choose files that have another ledger"
+        )
     if options.report:
         raise ConfigError(NO_REPORTS)
     if options.simulate_privacy:

@@ -52,6 +52,35 @@ def test_the_same_experiment_is_a_new_run_after_its_end(file: Path) -> None:
     assert len(file.read_text().splitlines()) == 2
 
 
+@pytest.mark.parametrize(("budget", "step"), [(8, 1), (8.2, 2), (10, 3)])
+def test_books_in_advance_only_what_the_budget_can_lose(
+    file: Path, budget: float, step: int
+) -> None:
+    with closing(Ledger(file, budget, 1e-5)) as ledger:
+        ledger.join(replace(RUN, noise=Privacy(8).sigma(40)), 40)
+
+        booked = {ledger.spend(): json.loads(file.read_text())["rounds"] for _ in range(40)}
+
+    assert booked == {sent: min(sent + -sent % step, 40) for sent in range(1, 41)}
+
+
+def test_a_booking_does_not_pay_for_another_run(file: Path) -> None:
+    with closing(Ledger(file, 8, 1e-5)) as ledger:
+        ledger.join(replace(RUN, noise=1e6), 1000)
+        ledger.spend()
+        ledger.join(RUN, 2)
+        ledger.spend()
+
+    assert [json.loads(line)["rounds"] for line in file.read_text().splitlines()] == [1, 1]
+
+
+def test_warns_of_a_new_file(file: Path, caplog: pytest.LogCaptureFixture) -> None:
+    spend(file, 1)
+    spend(file, 1)
+
+    assert caplog.text.count("is a new ledger") == 1
+
+
 def test_runs_without_rounds_share_a_line(file: Path) -> None:
     for name in "abc":
         spend(file, 0, replace(RUN, run=name))
@@ -122,3 +151,13 @@ def test_refuses_options(
 
     with pytest.raises(ConfigError, match=error):
         main(f"--server 127.0.0.1:1 --device 0 --data x.csv {options.format(file)}".split())
+
+
+def test_the_server_does_not_choose_the_files(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad_device.cli.run_program", lambda _, parsed, make: make(parsed))
+    for name in ("ca.pem", "cert.pem", "key.pem"):
+        file.with_name(name).write_text("-----BEGIN ")
+    options = f"--keys {file.parent} --data {{device}}.csv --ledger {file} --max-epsilon 1"
+
+    with pytest.raises(ConfigError, match="could choose files"):
+        main(["--server", "127.0.0.1:1", *options.split()])
