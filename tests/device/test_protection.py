@@ -4,6 +4,7 @@ import asyncio
 import errno
 import json
 import os
+import tracemalloc
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
@@ -17,8 +18,10 @@ from privacy_trials import private_tables, write_records
 from scipy.stats import kstest
 
 from comlad.attacks import ATTACKS
+from comlad.datasets import Data, device_arrays, read_device_samples
 from comlad.errors import ConfigError
 from comlad.experiment import Privacy, prepare, read_experiment
+from comlad.problems import RidgeRegression
 from comlad.rng import Purpose, device_generator, device_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_dataset, encode_finished, encode_welcome
@@ -58,6 +61,7 @@ class Hostile:
     """A server that sends what it is told to, and keeps all that it receives."""
 
     directory: Path
+    last_row: str = ""  # one more record of device 0
     ready: list[pb.Ready] = field(default_factory=list)
     vectors: list[Any] = field(default_factory=list)  # of both devices, for each reply
     entered: list[int] = field(default_factory=list)  # the rounds in the ledger at that time
@@ -71,6 +75,8 @@ class Hostile:
     ) -> None:
         ledger = None if budget is None else Ledger(self.directory / "ledger", budget, 1e-5)
         client = Client("", (0, 1), data=write_records(self.directory), ledger=ledger, **options)
+        with (self.directory / "0.csv").open("a") as file:
+            file.write(self.last_row)
         with closing(ledger) if ledger else nullcontext():
             asyncio.run(self._serve(client, first, rounds))
 
@@ -238,6 +244,60 @@ def test_does_not_tell_whether_a_value_occurs(
     assert server.vectors[0][0] == pytest.approx([0, 0, 0, 0, -0.05, 0.05])  # one of ten records
     assert not server.vectors[1].any()
     assert "9 of 10 samples add nothing" in caplog.text
+
+
+@pytest.mark.parametrize("row", ["30,1,4b", "30,1,inf", "30,NA,1", ",,"])
+def test_does_not_tell_whether_a_text_occurs(
+    server: Hostile, row: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_protection, "secret_noise", np.zeros)
+    server.last_row = row
+
+    for problem in ({}, {"label": "age", "columns": ["dose", "label"], "classes": [30, 31]}):
+        server.run(welcome(problem=problem), [round_of(0)], 8)
+
+        assert 11 * server.vectors[-1][0] == pytest.approx(10 * server.vectors[-1][1])
+
+
+@pytest.mark.parametrize(
+    ("rows", "error"),
+    [("30,high,1\n" * 11, "most values of dose"), ("30,1", "line 12 must have 3")],
+)
+def test_spends_nothing_on_a_wrong_table(server: Hostile, rows: str, error: str) -> None:
+    server.last_row = rows
+
+    with pytest.raises(ConfigError, match=error):
+        server.run(welcome(), [round_of(0)])
+
+    assert server.rounds_entered() == 0
+
+
+@pytest.mark.parametrize("deviation", [1, 1e-300])
+@np.errstate(all="ignore")
+def test_a_record_that_overflows_costs_no_copy_of_all(tmp_path: Path, deviation: float) -> None:
+    features = np.zeros((1000, 100))
+    features[7] = 1e200
+    np.savez(file := tmp_path / "own.npz", features=features, labels=np.ones(1000))
+    problem = RidgeRegression(
+        data="devices", shape=(100,), means=(0,) * 100, deviations=(deviation,) * 100
+    )
+    arrays = device_arrays(problem, read_device_samples(problem, str(file), [0], private=True), 1)
+    objective, clips = problem.objective(Data(arrays)), np.where(arrays["is_empty"], 0, 1.0)
+
+    tracemalloc.start()  # in place of the time, which a server would measure
+    total = objective.clipped_gradients(np.zeros(101), np.zeros(1, np.intp), clips)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+
+    assert total.sum() == -999
+    assert peak < features.nbytes / 4
+
+
+def test_takes_back_booked_rounds_when_it_leaves(server: Hostile) -> None:
+    with pytest.raises(ServerRefusedError):
+        server.run(welcome(rounds=100), [round_of(0), round_of(1, tasks=(0, 0))], 8)
+
+    assert (server.entered, server.rounds_entered()) == ([6], 1)
 
 
 def test_has_the_noise_of_the_promise(server: Hostile, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ def read_device_samples(
         problem: The problem with all that the server expects.
         source: Named as in the key `data`, with {device} in place of the device's id.
         devices: The ids of the devices.
-        private: Whether a wrong label makes a sample empty, in place of an error.
+        private: Whether a wrong label or a text makes a sample empty, in place of an error.
 
     Raises:
         ConfigError: The samples of a device cannot be read, or do not fit the problem.
@@ -56,9 +56,9 @@ def read_device_samples(
     for device in sorted(devices):
         # Runs a Python file only if the option names it.
         own = load_parts({"data": source.replace(DEVICE_ID, str(device))})["data"]
-        found = replace(problem.read_source(own), test=None)
+        read = problem.read_privately if private else problem.read_source
         arrange = encoding.arranged_privately if private else encoding.arranged
-        samples[device] = arrange(own, found)
+        samples[device] = arrange(own, replace(read(own), test=None))
     return samples
 
 
@@ -80,15 +80,20 @@ def device_arrays(problem: "SampleData", samples: Mapping[int, Samples], subsets
     parts = [problem.encoded(encoding, own.features, own.labels) for own in samples.values()]
     sizes = np.zeros(subsets, np.int64)
     sizes[list(samples)] = [len(part["labels"]) for part in parts]
-    empty = [own.is_empty for own in samples.values() if own.is_empty is not None]
-    return {
+    arrays = {
         "features": _joined([part["features"] for part in parts]),
         "labels": np.concatenate([part["labels"] for part in parts]),
         "sizes": sizes,
         "scales": 1 / np.maximum(sizes, 1),
         **problem.class_arrays(encoding),
-        **({"is_empty": np.concatenate(empty)} if empty else {}),
     }
+    if empty := [own.is_empty for own in samples.values() if own.is_empty is not None]:
+        # The server's scales can let chosen samples overflow, which must not slow down each round.
+        is_finite = np.isfinite(features := arrays["features"])
+        overflows = ~is_finite.reshape(len(features), -1).all(axis=1)
+        arrays["features"] = np.where(is_finite, features, 0)
+        arrays["is_empty"] = np.concatenate(empty) | overflows
+    return arrays
 
 
 def hold_out(

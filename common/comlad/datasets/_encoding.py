@@ -125,6 +125,8 @@ class Encoding:
             values = [codes.get(name, np.nan) for name in names]
         labels = np.array(values)[inverse]
         is_empty = ~np.isfinite(labels)
+        if samples.is_empty is not None:
+            is_empty |= samples.is_empty
         labels = np.where(is_empty, 0, labels).astype(np.int64 if self.classes else np.float64)
         return replace(samples, features=features, labels=labels, is_empty=is_empty)
 

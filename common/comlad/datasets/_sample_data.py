@@ -20,7 +20,7 @@ from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed
 from comlad.datasets._sources import read_samples, resolve_data
 from comlad.datasets._splits import SplitKind, split_samples
-from comlad.datasets._table_files import is_table_file
+from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.rng import Stream, run_generator
 
 _HELD_OUT = 0.2
@@ -261,6 +261,12 @@ class SampleData:
     def read_source(self, source: str) -> Samples:
         """The samples of `data`, of `test` or of a device."""
         return read_samples(source, self.label, self.owner)
+
+    def read_privately(self, source: str) -> Samples:
+        """The samples of a device with a ledger, whose errors the server must not choose."""
+        if is_table_file(source) and type(self).read_source is SampleData.read_source:
+            return read_private_table(source, self.label)
+        return self.read_source(source)
 
     def read_subsets(self, subsets: int) -> Samples:
         """The samples that are to be split into so many subsets."""

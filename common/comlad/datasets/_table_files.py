@@ -1,6 +1,7 @@
 """Readers for tables with named columns: .csv, .tsv and .parquet files."""
 
 import csv
+import math
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -60,6 +61,38 @@ def read_table(
         return Samples.unlabelled(data, features, names)
     owners = _numbers(values["owner"]) if "owner" in values else None
     return Samples.checked(data, features, _numbers(values["label"]), owners=owners, columns=names)
+
+
+def read_private_table(data: str, label: str) -> Samples:
+    """Read a table in which a feature that is missing or no number makes its sample empty.
+
+    The server names the label's column. If a text were an error in the others, it could name
+    another one, and learn whether any sample has a label such as "4b" among numbers.
+
+    Raises:
+        ConfigError: The file is no such table, or most values of a feature are no numbers.
+    """
+    suffix = PurePath(data).suffix.lower()
+    with _parquet(data) if suffix == ".parquet" else _delimited(data, suffix) as table:
+        names = _feature_names(data, table.header, {"label": label})
+        _check_columns(data, table.header, names)
+        column, values, labels = table.header.index(label), array("d"), []
+        for number, row in table.rows:
+            is_whole = len(row) == len(table.header) and not any("\n" in x.strip() for x in row)
+            right = f"{table.unit} {number} must have {len(table.header)} values, each of one line"
+            require(is_whole, "data", data, right)
+            values.extend(map(_number_or_nan, row))
+            labels.append(row[column].strip())
+    require(len(labels) > 0, "data", data, "must have at least one sample after the header")
+    features = np.delete(np.frombuffer(values).reshape(len(labels), -1), column, axis=1)
+    is_wrong = ~np.isfinite(features)
+    # The type of a column is public; a run on empty samples would spend the budget for nothing.
+    if texts := [names[i] for i in np.flatnonzero(is_wrong.mean(axis=0) > 0.5)]:
+        right = "must be numbers (pandas: get_dummies makes numbers of categories)"
+        raise invalid("data", data, f"most values of {listed(texts)} are texts or missing: {right}")
+    features[is_wrong] = 0
+    is_empty = is_wrong.any(axis=1) | np.isin(labels, list(MISSING_VALUES))
+    return Samples(features, np.array(labels), columns=names, is_empty=is_empty)
 
 
 @contextmanager
@@ -175,6 +208,10 @@ def _feature(data: str, place: str, column: str, text: str) -> float:
     remedy = "dropna or fillna" if is_missing else "get_dummies makes numbers of categories"
     requirement = f"must be a number, as in all columns but label and owner (pandas: {remedy})"
     raise invalid("data", data, f"{place} has {text!r} in column {column!r}: {requirement}")
+
+
+def _number_or_nan(text: str) -> float:
+    return float(text) if is_number(text) else TRUTH_VALUES.get(text.strip().lower(), math.nan)
 
 
 def _numbers(texts: list[str]) -> Array:

@@ -39,7 +39,9 @@ def clipped_sum(
     lengths *= squared_lengths(features) if squares is None else squares
     np.sqrt(lengths, out=lengths)
     weighted = derivatives * np.minimum(clips / lengths, 1)[:, None]
-    if not lengths.max(initial=0) < np.inf:
-        is_finite = np.isfinite(lengths)[:, None]
-        features, weighted = np.where(is_finite, features, 0), np.where(is_finite, weighted, 0)
+    # A server can let one chosen sample overflow, and would see the time of a copy of all features.
+    overflows = ~np.isfinite(lengths)
+    weighted[overflows] = 0
+    if not np.isfinite(features[overflows]).all():  # not those of `device_arrays` with a ledger
+        features = np.where(overflows[:, None], 0, features)
     return (features.T @ weighted).ravel()

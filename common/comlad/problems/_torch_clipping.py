@@ -133,17 +133,14 @@ def _sum(gradients: list[_Gradients], clips: Any) -> Any:
         _lengths(rows) * (1 if inputs is None else _lengths(inputs)) for rows, inputs in gradients
     ]
     lengths = torch.linalg.vector_norm(torch.stack(parts), dim=0)
-    is_finite = (lengths < _MAX_LENGTH)[:, None]
-    factors = (clips / lengths).clamp(max=1).float()[:, None]
-    are_finite = bool(is_finite.all())
+    factors = (clips / lengths).clamp(max=1).where(lengths < _MAX_LENGTH, 0).float()[:, None]
 
     def finite(rows: Any) -> Any:
-        return rows if are_finite else rows.where(is_finite, 0)
+        # Also if all are finite: a server can let one chosen sample overflow, and measure the time.
+        return rows.nan_to_num(0, 0, 0)
 
     sums = [
-        finite(factors).T @ finite(rows)
-        if inputs is None
-        else finite(rows * factors).T @ finite(inputs)
+        factors.T @ finite(rows) if inputs is None else finite(rows * factors).T @ finite(inputs)
         for rows, inputs in gradients
     ]
     return torch.cat([each.flatten() for each in sums])
