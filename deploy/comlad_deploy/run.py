@@ -35,7 +35,12 @@ from comlad_deploy.text import describe_summary
 from comlad_deploy.view.browser import open_browser
 from comlad_deploy.view.track import tracked
 from comlad_deploy.view.trackers import Kind, check_installed
-from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
+from comlad_server.checkpoints import (
+    Checkpoints,
+    drop_sent_model,
+    find_checkpoint,
+    with_checkpoint_scales,
+)
 from comlad_server.page import Page
 from comlad_server.result_files import Results
 
@@ -202,8 +207,7 @@ def run_prepared(
                 state=state,
             )
         )
-        if "stopped" not in summary and has_large_device_states(prepared):
-            shutil.rmtree(directory / _DEVICE_STATES, ignore_errors=True)
+        _drop_large_states(prepared, directory, summary)
         return summary
     local_group(prepared)  # refuses `[attack] command` before anything is written
     resumed = checkpoints = None
@@ -223,7 +227,7 @@ def run_prepared(
             page = Page(_PAGE)
             page_end.enter_context(page.served(directory))
             watch({"event": "page", "url": page.url})
-        return run_inprocess(
+        summary = run_inprocess(
             prepared,
             results,
             per_process,
@@ -233,6 +237,15 @@ def run_prepared(
             resumed=resumed,
             before_round=check_signals,
         )
+        _drop_large_states(prepared, directory, summary)
+        return summary
+
+
+def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
+    """Delete the devices' states and their model from a finished run, if they are large."""
+    if "stopped" not in summary and has_large_device_states(prepared):
+        shutil.rmtree(directory / _DEVICE_STATES, ignore_errors=True)
+        drop_sent_model(directory, summary["rounds"])
 
 
 def _print_setting(prepared: Prepared) -> None:

@@ -48,9 +48,7 @@ def write_checkpoint(
                 np.save(file, arrays.pop(_MODEL))
                 header[_MODEL] = _digest(file).hex()
         text = np.frombuffer(json.dumps(header).encode(), np.uint8)
-        with _replacing(path) as file:
-            np.savez(file, **{_HEADER: text, **arrays})  # type: ignore[arg-type]
-            file.write(_digest(file))
+        _write_arrays(path, {_HEADER: text, **arrays})
     except OSError:
         with suppress(OSError):  # frees space for other files
             path.with_suffix(".draft").unlink(missing_ok=True)
@@ -92,6 +90,15 @@ def remove_checkpoint(path: Path) -> None:
     path.with_suffix(".npy").unlink(missing_ok=True)
 
 
+def drop_sent_model(directory: Path, rounds: int) -> None:
+    """Remove the downlink's w from a run's checkpoint, if any; a resumed run then sends x whole."""
+    path = checkpoint_path(directory, rounds)
+    with suppress(OSError), np.load(path, allow_pickle=False) as members:
+        kept = [name for name in members.files if not name.startswith("downlink/")]
+        if kept != members.files:
+            _write_arrays(path, {name: members[name] for name in kept})
+
+
 def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> None:
     """Write a run's model after so many rounds; a large one shares the file of its checkpoint.
 
@@ -123,6 +130,12 @@ def sync_directory(directory: Path) -> None:
         os.fsync(handle)
     finally:
         os.close(handle)
+
+
+def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
+    with _replacing(path) as file:
+        np.savez(file, **arrays)
+        file.write(_digest(file))
 
 
 @contextmanager

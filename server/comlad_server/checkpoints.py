@@ -22,6 +22,7 @@ from comlad.session import Snapshot, fixed_settings
 from comlad.signals import POSTPONE_EXIT
 from comlad_server._checkpoint_files import (
     checkpoint_path,
+    drop_sent_model,
     list_checkpoints,
     read_checkpoint,
     remove_checkpoint,
@@ -33,6 +34,7 @@ __all__ = [
     "Checkpoint",
     "Checkpoints",
     "ServerTotals",
+    "drop_sent_model",
     "find_checkpoint",
     "has_checkpoint",
     "older_checkpoint_hint",

@@ -101,6 +101,10 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
     assert checkpoint is not None
     assert not checkpoint.snapshot.device_states()
     assert not (tmp_path / "checkpoints" / "devices").exists()
+    assert "downlink/model" not in checkpoint.snapshot.arrays
+    sent = checkpoint.snapshot.server_state(prepared).sent
+    assert sent is not None
+    assert sent.model.tolist() == checkpoint.snapshot.arrays["model"].tolist()
 
 
 @pytest.mark.long

@@ -94,7 +94,13 @@ class SentModel:
 
     @classmethod
     def from_arrays(cls, arrays: Mapping[str, NDArray[Any]], like: _Model) -> "SentModel":
-        """Read `to_arrays`; raises ConfigError unless w has the type and shape of `like`."""
+        """Read `to_arrays`; without arrays w is `like`, the server's x.
+
+        Raises:
+            ConfigError: w has another type or shape than x.
+        """
+        if not arrays:
+            return cls.first(like)
         model = arrays.get("model")
         if model is None or (model.dtype, model.shape) != (like.dtype, like.shape):
             raise ConfigError(f"the model of the devices: must be {like.dtype} {like.shape}")
