@@ -22,6 +22,7 @@ from comlad.config._keys import (
     read_keys,
 )
 from comlad.config._part_files import (
+    DEVICE_ID,
     is_reference,
     load_announced_parts,
     load_parts,
@@ -34,6 +35,7 @@ from comlad.config._part_files import (
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
+    "DEVICE_ID",
     "EXPIRY_WARNING_S",
     "NEEDS_PYTORCH",
     "SERVER",

@@ -14,6 +14,7 @@ from hashlib import sha256
 from importlib import invalidate_caches
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
+from itertools import count, takewhile
 from os.path import isfile
 from pathlib import Path, PurePath
 from types import ModuleType
@@ -27,6 +28,9 @@ from comlad.errors import ConfigError
 _modules: dict[Path, tuple[bytes, ModuleType]] = {}
 _loaded: dict[str, Callable[..., Any]] = {}
 _references: dict[type[Any], str] = {}
+
+# In the name of a source of data, stands for the id of the device.
+DEVICE_ID = "{device}"
 
 _LOAD_FIRST = "must be loaded first, by read_experiment or load_parts"
 
@@ -70,6 +74,9 @@ def loaded_function(reference: str) -> Callable[..., Any]:
         ConfigError: It was not loaded. `read_experiment` loads all functions of an experiment.
     """
     if reference not in _loaded:
+        file, _, name = reference.rpartition(":")
+        if Path(file) in _modules:
+            _member("function", Path(file), name)  # a better error, if there is none of that name
         raise invalid("function", reference, _LOAD_FIRST)
     return _loaded[reference]
 
@@ -169,21 +176,33 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
 
 
 def _load(key: str, path: PurePath, name: str) -> str:
-    """Load a dataclass, if the key is `kind`, or else a function; returns its reference."""
+    """Load a dataclass, if the key is `kind`, or else a function; returns its reference.
+
+    With {device} in the name, the key `data` names one function for each device.
+    """
     path = Path(path).resolve()
     _, module = _run(path)
-    members = vars(module)
+    names = [name]
+    if key == "data" and DEVICE_ID in name:
+        numbered = (name.replace(DEVICE_ID, str(device)) for device in count())
+        names = list(takewhile(lambda each: each in vars(module), numbered))
+    for each in names:
+        member = _loaded[f"{path}:{each}"] = _member(key, path, each)
+        if key == "kind":
+            _references[member] = f"{path}:{each}"
+    return f"{path}:{name}"
+
+
+def _member(key: str, path: Path, name: str) -> Any:
+    """The dataclass or function of that name in a file that has been run."""
+    members = vars(module := _modules[path][1])
     fits, what = (_is_part, "dataclass") if key == "kind" else (callable, "function")
     if name not in members:
         own = [key for key, value in members.items() if fits(value) and _is_from(module, value)]
         raise unknown(f"{what} of {path}", name, own)
     if not fits(members[name]):
         raise ConfigError(f"{name} of {path}: must be a {what}")
-    reference = f"{path}:{name}"
-    _loaded[reference] = members[name]
-    if key == "kind":
-        _references[members[name]] = reference
-    return reference
+    return members[name]
 
 
 def _is_part(value: object) -> bool:

@@ -10,7 +10,6 @@ from comlad.datasets._data import (
     without_copies,
 )
 from comlad.datasets._device_data import (
-    DEVICE_ID,
     described_encoding,
     device_arrays,
     device_column_warnings,
@@ -41,7 +40,6 @@ from comlad.datasets._tokens import IGNORED, PADDING, read_text, read_tokens
 
 __all__ = [
     "ASKS_FOR_REGRESSION",
-    "DEVICE_ID",
     "IGNORED",
     "PADDING",
     "SCALE_KEYS",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import error_context, invalid, load_parts, require
+from comlad.config import DEVICE_ID, error_context, invalid, load_parts, require
 from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import Encoding, Scales, balanced_weights
 from comlad.datasets._plausibility import class_warnings, column_warnings
@@ -30,9 +30,6 @@ T = TypeVar("T", bound="SampleData")
 # The value of the key `data`, and the keys that need it.
 DEVICES = "devices"
 KEYS = ("test", "columns", "shape", "means", "deviations", "label_scale")
-
-# In the name of a source, stands for the id of the device.
-DEVICE_ID = "{device}"
 
 
 def read_device_samples(

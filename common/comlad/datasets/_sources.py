@@ -7,7 +7,7 @@ from importlib import import_module
 from pathlib import Path, PurePath
 from typing import Any
 
-from comlad.config import invalid, is_reference, loaded_function, require
+from comlad.config import DEVICE_ID, invalid, is_reference, loaded_function, require
 from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
 from comlad.datasets._libsvm import read_libsvm
 from comlad.datasets._npz import read_npz
@@ -39,6 +39,8 @@ def read_samples(data: str, label: str = "label", owner: str | None = None) -> S
     Raises:
         ConfigError: There is no such source, or it is malformed; names the key `data`.
     """
+    requirement = f'must be one source; {DEVICE_ID} belongs in --data, with data = "devices"'
+    require(DEVICE_ID not in data, "data", data, requirement)
     if data in PACKAGED:
         return _read_packaged(data)
     if data == "fashion-mnist":

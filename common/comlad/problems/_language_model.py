@@ -10,8 +10,8 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import error_context, is_reference, require
-from comlad.datasets import DEVICE_ID, Arrays, Data, Encoding, Samples, is_on_devices, read_tokens
+from comlad.config import DEVICE_ID, error_context, is_reference, require
+from comlad.datasets import Arrays, Data, Encoding, Samples, is_on_devices, read_tokens
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective
 from comlad.problems._torch import importing_extra
@@ -32,8 +32,9 @@ class LanguageModel(Pretrained):
             returns the logits of each next token.
         data: A text file; an .npz file with `input_ids`, and optionally `attention_mask` and
             `labels`; or FILE.py:FUNCTION, which returns a dictionary of these. Its sequences are
-            split at random. With {device} in a file's name, in place of the id, each subset has a
-            file. "devices": each device has data of its own, which the server never gets.
+            split at random. With {device} in place of the id, in the name of the text, .npz file or
+            function, each subset has its own. "devices": each device has data of its own, which
+            the server never gets.
         test: The held-out text, named as in `data` (default: a part of `data`; with "devices"
             the model is not evaluated).
         held_out: Fraction of the sequences that is held out without `test`; with "devices", by a

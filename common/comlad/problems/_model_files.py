@@ -8,11 +8,13 @@ import json
 import logging
 import re
 import sys
-from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
 from hashlib import file_digest, sha256
 from os.path import isdir
 from pathlib import Path, PurePath
+from typing import Any
 
 from comlad.config import invalid, is_reference, require, unreadable
 from comlad.errors import ConfigError
@@ -119,16 +121,16 @@ def _downloaded(key: str, name: str, revision: str | None, patterns: tuple[str, 
     from huggingface_hub import snapshot_download
     from huggingface_hub.utils import disable_progress_bars
 
-    if not sys.stderr.isatty():
-        disable_progress_bars()
+    files = {"revision": revision, "allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
+    download: Callable[..., Any] = partial(snapshot_download, name, **files)
+    with suppress(OSError, ValueError):  # only a terminal gets bars, and only for missing files
+        if not sys.stderr.isatty() or download(local_files_only=True):
+            disable_progress_bars()
     for client in ("httpx", "httpx2"):  # they log each request
         logging.getLogger(client).setLevel(logging.WARNING)
     try:
-        path = snapshot_download(
-            name, revision=revision, allow_patterns=list(patterns), ignore_patterns=["*/*"]
-        )
+        return Path(download())
     except Exception as error:  # of the hub, its HTTP client or the disk
         reason = str(error).strip().partition("\n")[0]
         requirement = f"must be a directory, or a name on the Hugging Face hub ({reason})"
         raise invalid(key, name, requirement) from error
-    return Path(path)

@@ -58,8 +58,9 @@ class Pretrained(NeuralNetwork):
         lora: Low-rank adapters, which are trained in place of the model's weights: `rank` (8),
             `alpha` (twice the rank), and `targets`, a list of names of layers or "all" (peft's
             choice for the architecture, if it has one). Left out: all parameters are trained.
-        dtype: The type in which the model computes (default: bfloat16 if it is stored so, else
-            float32). x and the vectors of devices are float32 in any case.
+        dtype: The type in which the model computes (default: float32, which is much faster on most
+            CPUs; but files of 1 GB or more, and the model of a function, keep bfloat16). x and the
+            vectors of devices are float32 in any case.
         dropout: Whether the model's dropout is used in training. The devices of one process then
             compute their forward passes one after the other.
     """

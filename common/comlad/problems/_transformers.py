@@ -18,6 +18,8 @@ from comlad.problems._pretrained import Lora, Pretrained
 from comlad.problems._torch_network import first_line, new_module
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
+# The size of the files from which a model stays in bfloat16.
+_LARGE_BYTES = 10**9
 
 
 def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
@@ -47,8 +49,7 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
         module, report = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
-            # Small gradients become 0 in float16.
-            dtype=dtype or (torch.bfloat16 if config.dtype == torch.bfloat16 else torch.float32),
+            dtype=dtype or _default_type(config.dtype, directory),
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
@@ -164,6 +165,15 @@ def save_adapter(module: Any, problem: Pretrained, directory: Path) -> None:
     config.base_model_name_or_path, config.revision = problem.model, problem.revision
     module.save_pretrained(directory, save_embedding_layers=False)
     (directory / "README.md").unlink(missing_ok=True)  # an empty form, with a path of this host
+
+
+def _default_type(stored: Any, directory: Path) -> Any:
+    """The type for a model's files, the same on all hosts.
+
+    Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
+    """
+    size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
+    return stored if stored == torch.bfloat16 and size >= _LARGE_BYTES else torch.float32
 
 
 def _adaptable_layers(module: Any) -> list[str]:

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import HasErrorBounds
-from comlad.config import is_reference, loaded_function, without_directories
-from comlad.datasets import DEVICE_ID, source_files
+from comlad.config import DEVICE_ID, is_reference, loaded_function, without_directories
+from comlad.datasets import source_files
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, Prepared, read_start, write_experiment
 from comlad.problems import Pretrained

@@ -115,6 +115,40 @@ def test_loopback_gives_the_results_of_the_simulation(data: str, tmp_path: Path)
     assert summary["metrics"].keys() == {"perplexity", "next_token"}
 
 
+def test_each_device_can_have_a_function(tmp_path: Path) -> None:
+    lines = (f"def part_{k}(): return {{'input_ids': [[{k}, 5]] * 4}}\n" for k in range(3))
+    Path("texts.py").write_text("".join(lines))
+
+    run = prepared(data="texts.py:part_{device}")
+
+    assert run.objective.features[:, 0].tolist() == [0] * 4 + [1] * 4 + [2] * 4
+    compare_engines(run, tmp_path, 1)
+    with pytest.raises(ConfigError, match=r"unknown function of .*texts\.py 'part_3'"):
+        prepared({"devices": {"count": 4}}, data="texts.py:part_{device}")
+    with pytest.raises(ConfigError, match="belongs in --data"):
+        prepared({"problem": {"kind": "torch", "data": "texts.py:part_{device}"}})
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_terminal_gets_bars_only_for_a_download(
+    is_cached: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from huggingface_hub import utils
+
+    def download(name: str, local_files_only: bool = False, **_: Any) -> str:
+        if local_files_only and not is_cached:
+            raise FileNotFoundError(name)
+        return "base"
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    utils.enable_progress_bars()
+
+    LanguageModel(model=f"cached/{is_cached}").files()
+
+    assert utils.are_progress_bars_disabled() == is_cached
+
+
 def test_flipped_labels_leave_padding_out() -> None:
     objective = prepared().objective
 
@@ -124,10 +158,7 @@ def test_flipped_labels_leave_padding_out() -> None:
 
 
 def test_all_threads_and_objectives_share_a_base_in_bfloat16() -> None:
-    import tiny_models
-
-    tiny_models.save("gpt", Path("base"), "bfloat16")
-    run = prepared({"evaluation": {"samples": 2}}, lora=LORA)
+    run = prepared({"evaluation": {"samples": 2}}, lora=LORA, dtype="bfloat16")
     values = run.objective._network.values(run.objective.initial(fresh_rng()))
 
     with run.objective._network.replica(values, training=True) as one:
@@ -139,6 +170,20 @@ def test_all_threads_and_objectives_share_a_base_in_bfloat16() -> None:
         (True, False, 4),
     }
     assert not run.objective.draws_randomly
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("stored", ["bfloat16", "float16"])
+def test_only_a_large_model_keeps_bfloat16_by_default(
+    stored: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import tiny_models
+
+    tiny_models.save("gpt", Path("base"), stored)
+    if is_large:
+        monkeypatch.setattr("comlad.problems._transformers._LARGE_BYTES", 1000)
+
+    assert prepared(lora=LORA).objective.has_short_floats == (is_large and stored == "bfloat16")
 
 
 def test_trains_and_saves_all_parameters_in_bfloat16() -> None:
@@ -217,7 +262,7 @@ def test_refuses_an_encoder_that_transformers_loads_as_a_causal_model(dtype: str
     import tiny_models
 
     with pytest.raises(ConfigError, match="would learn to copy"):
-        prepared(model=tiny_models.save("bert", Path("encoder"), dtype))
+        prepared(model=tiny_models.save("bert", Path("encoder")), dtype=dtype)
 
 
 @pytest.mark.parametrize(
