@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from comlad.datasets import listed
 from comlad.experiment import Prepared
-from comlad.problems import PredictingObjective, recalls
+from comlad.problems import PredictingObjective, Pretrained, recalls
 from comlad.runs._metrics import Metrics
 from comlad.runs._totals import Totals
 
@@ -100,7 +100,8 @@ def _recall_warnings(
 
 def _remedies(prepared: Prepared) -> str:
     remedies, encoding = ["try a smaller learning rate"], prepared.data.encoding
-    if encoding and encoding.scales is None and prepared.data.held_out:
+    can_scale = not isinstance(prepared.experiment.problem, Pretrained)
+    if can_scale and encoding and encoding.scales is None and prepared.data.held_out:
         features: NDArray[Any] = prepared.data.held_out["features"]
         if features.dtype != np.uint8 and np.abs(features).max() > 1:
             remedies.append("[problem] standardise = true")

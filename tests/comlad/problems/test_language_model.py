@@ -149,6 +149,14 @@ def test_terminal_gets_bars_only_for_a_download(
     assert utils.are_progress_bars_disabled() == is_cached
 
 
+def test_rising_loss_brings_no_advice_to_scale_token_ids() -> None:
+    run = prepared({"step": {"kind": "adam", "learning_rate": 5}})
+
+    (warning,) = run_simulated(run, Path("out"))["warnings"]
+
+    assert warning.endswith("try a smaller learning rate")
+
+
 def test_flipped_labels_leave_padding_out() -> None:
     objective = prepared().objective
 
