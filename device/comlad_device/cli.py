@@ -75,7 +75,7 @@ def _add_privacy_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _client_with_own_data(options: argparse.Namespace) -> "Client":
-    from comlad.datasets import DEVICE_ID
+    from comlad.config import DEVICE_ID
     from comlad.experiment import NO_REPORTS
     from comlad_device._ledger import Ledger
 
