@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
 
-from comlad.config import Identity, check_address, is_loopback, parse_ids, read_keys, require
+from comlad.config import (
+    DEVICE_ID,
+    Identity,
+    check_address,
+    is_loopback,
+    parse_ids,
+    read_keys,
+    require,
+)
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.logs import add_log_options, report_error, start_logging
@@ -75,7 +83,6 @@ def _add_privacy_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _client_with_own_data(options: argparse.Namespace) -> "Client":
-    from comlad.config import DEVICE_ID
     from comlad.experiment import NO_REPORTS
     from comlad_device._ledger import Ledger
 
