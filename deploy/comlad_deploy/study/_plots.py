@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.ticker import (
+    AutoLocator,
     EngFormatter,
     FixedLocator,
     Formatter,
@@ -135,8 +136,7 @@ def _label_ticks(axis: Axis, text: Formatter | Callable[[float, float], str]) ->
     """Label enough ticks of a logarithmic axis, also if it has less than two powers of ten."""
     low, high = axis.get_view_interval()
     if high < 100 * low:
-        steps = (1, 2, 5) if high > 4 * low else range(1, 10)
-        axis.set_major_locator(LogLocator(subs=steps))
+        axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 4 * low else AutoLocator())
     axis.set_major_formatter(text)
     axis.set_minor_formatter(NullFormatter())
 
@@ -174,7 +174,7 @@ def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarr
     """Points that all runs reach, and the metric of each run there."""
     axes = [np.asarray(run.axis(kind), float) for run in runs]
     last = min(axis[-1] for axis in axes)
-    x = axes[0][axes[0] <= last]
+    x = np.append(axes[0][axes[0] < last], last)
     x = x[np.unique(np.linspace(0, len(x) - 1, _POINTS).astype(int))]
     x = x[x > 0] if kind == "bytes" else x
     values = [np.interp(x, axis, run.metrics[metric]) for axis, run in zip(axes, runs, strict=True)]

@@ -2,8 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
+import numpy as np
 import pytest
 from matplotlib.figure import Figure
 from matplotlib.text import Text
@@ -81,3 +84,14 @@ def test_points_have_their_standard_errors(drawn: list[Figure], tmp_path: Path) 
             assert point.get_xydata().tolist() == [[cell.mean, y]]
             (line,) = bar.get_segments()
             assert line[1][0] - line[0][0] == pytest.approx(2 * cell.error)
+
+
+def test_a_curve_keeps_its_end_if_seeds_differ_by_a_byte(tmp_path: Path) -> None:
+    ends = count(2000, -1)
+    run = result(loss=[9, 5, 1])
+    study = study_of(tmp_path, AXES)
+    results = made_up(study, lambda *_: replace(run, uplink=[0, 1000, next(ends)]))
+
+    figure = _plots.draw_curves(None, results, "loss", None)
+
+    assert np.asarray(figure.axes[1].lines[0].get_ydata())[-1] == pytest.approx(1, abs=0.01)
