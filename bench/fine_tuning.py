@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import ProcessPoolExecutor
+from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing import get_context
@@ -78,11 +79,12 @@ def _by_hand(directory: Path, rank: int) -> tuple[float, float, float]:
     from transformers import AutoModelForCausalLM
 
     torch.set_num_threads(1)
-    module = AutoModelForCausalLM.from_pretrained(_MODEL)
+    module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()
     vector_to_parameters(model, module.parameters())  # they become views of it
     meeting, devices = (directory / "gloo").as_uri(), range(1, _DEVICES + 1)
-    distributed.init_process_group("gloo", meeting, rank=rank, world_size=_DEVICES + 1)
+    timeout = timedelta(seconds=60)  # else an error in one process stops the others for 30 minutes
+    distributed.init_process_group("gloo", meeting, timeout, rank=rank, world_size=_DEVICES + 1)
     vectors, cpu = torch.empty(_DEVICES, len(model)), []
     optimizer = torch.optim.SGD([model], _RATE, _MOMENTUM, nesterov=True)
     for _ in range(_ROUNDS):
