@@ -35,7 +35,7 @@ from bench.numpy_lad import (
     trimmed_mean,
 )
 from bench.settings import BYZANTINE, DEVICES, LEARNING_RATE, LOAD, TRIM
-from comlad.memory import keep_freed_memory, share_freed_memory
+from comlad.allocator import keep_freed_memory, share_freed_memory
 
 __all__ = ["ComLad", "Traffic", "rounds_per_second"]
 

@@ -1,8 +1,5 @@
-"""Memory for large messages, and settings of the garbage collector and of glibc's malloc."""
+"""Memory for large messages and vectors, which is used again or kept in files."""
 
-import atexit
-import ctypes
-import gc
 import logging
 import mmap
 import os
@@ -16,25 +13,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.allocator import MAX_KEPT_BYTES
+
 __all__ = [
-    "keep_freed_memory",
     "patched",
     "recycled",
     "release",
     "reserve",
-    "share_freed_memory",
-    "skip_collection_at_exit",
     "spool_to",
     "spooled",
 ]
 
 logger = logging.getLogger(__name__)
 
-# Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
-_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
-
-# The largest block that malloc can keep for later. `recycled` keeps larger ones.
-_MAX_KEPT_BYTES = 2**25
 # So that a model and a message with a dense vector can take each other's block.
 _SLACK_BYTES = 2**16
 # To copy a larger share of scattered numbers takes longer than to copy all.
@@ -74,7 +65,7 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
 
     The system clears new memory, which takes longer than to copy a message into it.
     """
-    if length * np.dtype(dtype).itemsize < _MAX_KEPT_BYTES:
+    if length * np.dtype(dtype).itemsize < MAX_KEPT_BYTES:
         return np.empty(length, dtype)
     return _take_block(length * np.dtype(dtype).itemsize).lend(length, dtype)
 
@@ -85,7 +76,7 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
     In a series of such copies, each takes the memory of the one before the last, if no view of that
     is left. Only the numbers at the indices of the last two calls are written then.
     """
-    if vector.nbytes < _MAX_KEPT_BYTES:
+    if vector.nbytes < MAX_KEPT_BYTES:
         copy = vector.copy()
         copy[indices] = values
         return copy
@@ -169,32 +160,3 @@ def _mapped_file(directory: Path, size: int) -> mmap.mmap:
         # Otherwise a write to the mapping on a full disk would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
         return mmap.mmap(file.fileno(), size)
-
-
-def skip_collection_at_exit() -> None:
-    """Let the program end without a search for reference cycles, which takes 0.1 s or more."""
-    atexit.register(gc.freeze)
-
-
-def keep_freed_memory() -> None:
-    """Keep freed arrays of up to 32 MiB for the next round.
-
-    Otherwise the system provides and clears the memory of every message and vector again: with 13
-    dense vectors of 431,080 float32, that takes two thirds of the server's time in a round.
-    """
-    _set(_MMAP_THRESHOLD, _MAX_KEPT_BYTES)
-    _set(_TRIM_THRESHOLD, 2**30)
-    _set(_TOP_PAD, 2**26)
-
-
-def share_freed_memory() -> None:
-    """Let threads that start later use the heaps that there are.
-
-    Otherwise each thread of gRPC keeps buffers of its own: 100 MB with four long replies a round.
-    """
-    _set(_ARENA_MAX, 1)
-
-
-def _set(parameter: int, value: int) -> None:
-    with suppress(AttributeError, OSError, TypeError):
-        ctypes.CDLL(None).mallopt(parameter, value)

@@ -5,9 +5,9 @@ import logging
 import sys
 
 import comlad
+from comlad.allocator import skip_collection_at_exit
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.grpc_settings import configure_grpc
-from comlad.memory import skip_collection_at_exit
 from comlad.signals import exit_in_time
 from comlad_deploy.commands import COMMANDS
 

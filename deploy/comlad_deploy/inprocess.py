@@ -7,9 +7,9 @@ from typing import Any
 
 from threadpoolctl import threadpool_limits
 
+from comlad.allocator import keep_freed_memory
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
-from comlad.memory import keep_freed_memory
 from comlad.prediction import describe_model
 from comlad.runs import Attendance
 from comlad.session import Simulation

@@ -11,6 +11,7 @@ import grpc
 import grpc.aio
 from threadpoolctl import threadpool_limits
 
+from comlad.allocator import keep_freed_memory
 from comlad.attacks import Attack
 from comlad.audit import CommittedStates, StateRequest
 from comlad.config import write_ids
@@ -26,7 +27,6 @@ from comlad.devices import (
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import needs_commitments
 from comlad.grpc_settings import KEEPALIVE_S
-from comlad.memory import keep_freed_memory
 from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
 
+from comlad.allocator import skip_collection_at_exit
 from comlad.config import (
     DEVICE_ID,
     Identity,
@@ -23,7 +24,6 @@ from comlad.config import (
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.logs import add_log_options, report_error, start_logging
-from comlad.memory import skip_collection_at_exit
 from comlad.signals import exit_in_time, handle_signals
 from comlad_device._certificate import warn_before_expiry
 

@@ -43,7 +43,7 @@ def test_memory_is_recycled_only_when_no_view_of_it_is_left(
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.memory._unused", [])
-    monkeypatch.setattr("comlad.memory._MAX_KEPT_BYTES", 8)
+    monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 8)
 
 
 @pytest.mark.usefixtures("small_blocks")
@@ -109,7 +109,7 @@ def test_freed_arrays_are_kept_for_the_next_round_in_every_thread() -> None:
     page_faults = """
 from concurrent.futures import ThreadPoolExecutor
 from resource import RUSAGE_SELF, getrusage
-from comlad.memory import keep_freed_memory
+from comlad.allocator import keep_freed_memory
 
 def run_round():
     vectors = [bytearray(b"x") * 2_000_000 for _ in range(13)]

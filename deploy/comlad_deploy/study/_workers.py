@@ -18,6 +18,7 @@ from typing import Any
 
 from threadpoolctl import threadpool_limits
 
+from comlad.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.config import invalid
 from comlad.cores import usable_cores
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
@@ -29,7 +30,6 @@ from comlad.experiment import (
     run_warnings,
     with_device_data,
 )
-from comlad.memory import keep_freed_memory, skip_collection_at_exit
 from comlad.session import Simulation
 from comlad_deploy.networks import Network, shaped_network
 from comlad_deploy.processes import process_count

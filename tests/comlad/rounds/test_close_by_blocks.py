@@ -98,7 +98,7 @@ def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
 
     exact, close, _ = run()
     monkeypatch.setattr("comlad.rounds._sparse_rule._WIDTH", 500)
-    monkeypatch.setattr("comlad.memory._MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 8000)
     *found, columns = run()
 
     assert found == [exact, pytest.approx(close)]
