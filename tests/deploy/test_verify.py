@@ -137,6 +137,7 @@ def test_tells_a_false_state_from_a_rounded_one(
             list(verify(tmp_path, 3))
 
 
+@pytest.mark.torch
 def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
     local = {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2}
     run(

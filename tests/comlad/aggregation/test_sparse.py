@@ -14,6 +14,7 @@ from comlad.aggregation import AGGREGATORS, Context, MeanOfSenders, SparseAggreg
 
 RULES: list[dict[str, Any]] = [
     {"kind": "mean"},
+    {"kind": "mean-of-senders"},
     {"kind": "median"},
     {"kind": "trimmed-mean"},
     {"kind": "trimmed-mean", "trim": 0},
@@ -118,7 +119,7 @@ class TestEverySparseAggregator:
             for seed in range(5)
         }
 
-        assert len(results) == 1 or table["kind"] == "mean"  # which adds them in their order
+        assert len(results) == 1 or table["kind"].startswith("mean")  # which add in their order
 
     def test_does_not_change_its_input(self, table: dict[str, Any]) -> None:
         indices, values = without_zeros(fresh_rng().normal(0, 1, (9, 5)))

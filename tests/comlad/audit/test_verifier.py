@@ -127,7 +127,13 @@ def test_binds_a_device_to_its_states() -> None:
     assert "another estimator state" in verify(replace(case, before=false), 0).reason
 
 
-@pytest.mark.parametrize("kind", [*PRIVATE_STATES, "all", "turns", "top-k"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *PRIVATE_STATES,
+        *(pytest.param(x, marks=pytest.mark.torch) for x in ("all", "turns", "top-k")),
+    ],
+)
 @pytest.mark.parametrize("compressor", [None, {"kind": "qsgd", "levels": 255}])
 def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
     """In a round without an audit, a device can commit to any state."""
