@@ -1,0 +1,8 @@
+"""The size of the server's messages, for the tables of the studies."""
+
+from comlad_deploy.study import RunResult
+
+
+def downlink_bits(run: RunResult) -> float:
+    """Downlink bits."""
+    return run.totals["payload_bits"] * run.bytes["down"]["payload"] / run.bytes["up"]["payload"]

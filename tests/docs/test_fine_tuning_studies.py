@@ -1,0 +1,28 @@
+"""The studies of docs/fine-tuning.md: their files are valid, and the page has their results."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from comlad.experiment import read_experiment
+from comlad_deploy.study import Changes
+
+STUDIES = Path(__file__).parents[2] / "docs" / "fine-tuning"
+
+
+@pytest.mark.parametrize("name", ["text", "text-rates", "images", "images-rates"])
+def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
+    study = Changes([]).read(STUDIES / f"{name}.toml")
+
+    experiments = [read_experiment(variant.tables) for variant in study.variants()]
+
+    _, *rows = (STUDIES / name / "results.csv").read_text("utf-8").splitlines()
+    assert len(rows) == len(experiments) * len(study.seeds)
+
+
+@pytest.mark.parametrize("name", ["text", "images"])
+def test_shows_the_first_table_of_a_study(name: str) -> None:
+    table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / name / f"{name}.md").read_text("utf-8"))
+
+    assert table in STUDIES.with_suffix(".md").read_text("utf-8")
