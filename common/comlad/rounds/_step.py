@@ -54,7 +54,6 @@ def take_step(
 
 
 def _is_finite(array: NDArray[np.float64]) -> bool:
-    """Whether all numbers are finite."""
     # A sum of squares is finite only if all numbers are; but it may overflow.
     return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
 
