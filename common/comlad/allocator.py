@@ -5,7 +5,13 @@ import ctypes
 import gc
 from contextlib import suppress
 
-__all__ = ["MAX_KEPT_BYTES", "keep_freed_memory", "share_freed_memory", "skip_collection_at_exit"]
+__all__ = [
+    "MAX_KEPT_BYTES",
+    "keep_freed_memory",
+    "return_freed_memory",
+    "share_freed_memory",
+    "skip_collection_at_exit",
+]
 
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
@@ -28,6 +34,12 @@ def keep_freed_memory() -> None:
     _set(_MMAP_THRESHOLD, MAX_KEPT_BYTES)
     _set(_TRIM_THRESHOLD, 2**30)
     _set(_TOP_PAD, 2**26)
+
+
+def return_freed_memory() -> None:
+    """Give the system the memory that imports have used and freed."""
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def share_freed_memory() -> None:

@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO
-from uuid import uuid4
 
 import numpy as np
 from numpy.typing import NDArray
@@ -125,7 +124,7 @@ class StateFiles:
     def _write(self, vector: NDArray[Any]) -> str:
         """The name of a vector's file, which is written unless it exists."""
         if (name := self._names.get(id(vector))) is None:
-            with self._new_file(name := f"{uuid4().hex}.npy") as file:
+            with self._new_file(name := f"{os.urandom(16).hex()}.npy") as file:
                 np.save(file, vector, allow_pickle=False)
         return name
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
 
-from comlad.allocator import skip_collection_at_exit
+from comlad.allocator import return_freed_memory, skip_collection_at_exit
 from comlad.config import (
     DEVICE_ID,
     Identity,
@@ -219,6 +219,7 @@ def run_program(
         report_error(program, error, options.log_format)
         sys.exit(2)
     threadpool_limits(1)  # the number of BLAS threads changes the last bits of products
+    return_freed_memory()
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             rounds = runner.run(_run_until_signal(client))

@@ -375,7 +375,7 @@ def test_a_device_process_imports_no_large_packages() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is counted as Linux does")
-def test_a_device_process_has_at_most_37_mb_of_private_memory() -> None:
+def test_a_device_process_has_at_most_35_mb_of_private_memory() -> None:
     with devices("127.0.0.1:1", 0) as (process,):
         assert process.stderr is not None
         assert "no server" in process.stderr.readline()
@@ -387,7 +387,7 @@ def test_a_device_process_has_at_most_37_mb_of_private_memory() -> None:
         process.terminate()
         process.wait(PATIENCE_S)
 
-    assert memory.rss - memory.shared <= 37e6
+    assert memory.rss - memory.shared <= 35e6
 
 
 def test_installs_in_less_than_160_mb() -> None:

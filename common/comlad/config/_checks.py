@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from difflib import get_close_matches
 
 from comlad.errors import ConfigError
 
@@ -29,6 +28,8 @@ def unknown(what: str, name: str, known: Iterable[str]) -> ConfigError:
     names = sorted(known)
     if not names:
         return ConfigError(f"unknown {what} {name!r}: there are none")
+    from difflib import get_close_matches  # only an error needs its memory
+
     near = get_close_matches(name, names, n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""
     return ConfigError(f"unknown {what} {name!r}: {hint}one of {', '.join(names)}")

@@ -1,6 +1,5 @@
 """Read TOML files, and change their values as --set options say."""
 
-import tomllib
 from argparse import ArgumentParser
 from collections.abc import Iterable
 from copy import deepcopy
@@ -13,6 +12,8 @@ from comlad.errors import ConfigError
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; raises ConfigError if it cannot be read or is not TOML."""
+    import tomllib  # an honest device reads no TOML
+
     try:
         return tomllib.loads(path.read_text("utf-8"))
     except (OSError, UnicodeDecodeError) as error:
@@ -59,6 +60,8 @@ def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict
 
 def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
     """Parse `table.key=value` to its keys and its value; a value that is not TOML is a string."""
+    import tomllib
+
     path, equals, text = assignment.partition("=")
     keys = tuple(path.strip().split("."))
     if not equals or not all(keys):

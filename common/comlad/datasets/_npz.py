@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from zipfile import is_zipfile
 
 import numpy as np
 from numpy.lib.npyio import NpzFile
@@ -45,6 +44,8 @@ def read_arrays(data: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, 
     """The names of all arrays of a file, and those of the wanted arrays that it has."""
     require(Path(data).exists(), "data", data, "does not exist")
     # Of other files numpy says only that it would have to load a pickle.
+    from zipfile import is_zipfile  # 0.3 MB that most device processes do not need
+
     require(is_zipfile(data), "data", data, "must be an .npz file of numpy")
     try:
         with open(data, "rb") as opened, np.load(opened, allow_pickle=False) as file:

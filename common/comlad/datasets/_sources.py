@@ -1,7 +1,6 @@
 """Sources of samples, all named by the key `data`."""
 
 from collections.abc import Sequence
-from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
 from pathlib import Path, PurePath
@@ -122,6 +121,8 @@ def _read_path(data: str, label: str, owner: str | None) -> Samples:
 
 def _names(name: str) -> str:
     """The rest of an error message: the sets that have a name."""
+    from difflib import get_close_matches  # only an error needs its memory
+
     near = get_close_matches(name, NAMED, n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""
     return f"; {hint}must be a path or one of {', '.join(sorted(NAMED))}"
