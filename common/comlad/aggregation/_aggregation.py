@@ -12,13 +12,14 @@ from comlad.aggregation._blocks import BLOCK, by_columns, sum_over_blocks
 from comlad.aggregation._bucketing import Bucketing
 from comlad.aggregation._bulyan import Bulyan
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
+from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
 from comlad.aggregation._copies import of_rows
 from comlad.aggregation._krum import Krum, MultiKrum
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
 from comlad.aggregation._median import Median
-from comlad.aggregation._nnm import NearestNeighborMixing
+from comlad.aggregation._nnm import Mixing, NearestNeighborMixing
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnRule,
@@ -218,6 +219,10 @@ class Aggregation:
         transform = parts[0].column_transform(rows, context) if parts else np.asarray
         if plan is None or (rule := plan.column_rule) is None:
             return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
+        if isinstance(transform, Mixing) and isinstance(rule, SortedColumns):
+            distinct, copies = transform.without_copies()
+            if len(copies) <= MAX_DISTINCT:
+                transform, rule = distinct, replace(rule, copies=copies)
         return by_columns(lambda block: rule(transform(block), True), rows, plan.rows, out)
 
     def _checked_weights(self, context: Context, total: int) -> Context:

@@ -4,10 +4,12 @@ A block stays in the cache, and its float64 copy is small beside a float32 matri
 not depend on the number of threads, so that the results are the same bit for bit.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, reduce
 from itertools import pairwise
+from operator import iadd
 from typing import Any, TypeVar
 
 import numpy as np
@@ -23,6 +25,8 @@ _FEW = 24
 _WIDER = 4
 # Threads are used from this many numbers on.
 _LARGE = 2**22
+# The most blocks that a thread is given at a time: each handover wakes the calling thread.
+_BATCH = 32
 # Blocks start at multiples of this, so that BLAS computes each column as for the whole matrix.
 _ALIGNED = 64
 
@@ -50,35 +54,33 @@ def by_columns(
     n, dimension = rows or len(vectors), vectors.shape[1]
     width = WIDE if n <= _FEW else max(BLOCK // n // _ALIGNED * _ALIGNED, 1)
     if isinstance(vectors, Rows):
-        width = min(_WIDER * width, dimension)
+        width = min(max(_WIDER * width, 2 * BLOCK // n // _ALIGNED * _ALIGNED), dimension)
     elif dimension < 2 * width and out is None:
         return function(vectors)
     # The last block has the remaining columns too: numpy adds up a single column in another order.
     starts = range(0, max(dimension - width, 0) + 1, width)
-    first, *others = (slice(start, end) for start, end in pairwise([*starts, dimension]))
-    part = function(vectors[:, first])
-    result = np.empty((*part.shape[:-1], dimension), part.dtype) if out is None else out
-    result[..., first] = part
+    blocks = [slice(start, end) for start, end in pairwise([*starts, dimension])]
+    if out is None:  # the first block shows the shape and the type
+        part = function(vectors[:, (first := blocks.pop(0))])
+        out = np.empty((*part.shape[:-1], dimension), part.dtype)
+        out[..., first] = part
 
     def fill(columns: slice) -> None:
-        result[..., columns] = function(vectors[:, columns])
+        out[..., columns] = function(vectors[:, columns])
 
-    for _ in _map(fill, others, vectors.size):
+    for _ in _map(fill, blocks, vectors.size):
         pass
-    return result
+    return out
 
 
 def sum_over_blocks(
     function: Callable[[slice], NDArray[np.float64]], vectors: Matrix, width: int
 ) -> NDArray[np.float64]:
     """Add up the results of a function for each `width` columns, in their order."""
-    total = function(slice(width))
     if vectors.shape[1] <= width:
-        return total
-    others = [slice(start, start + width) for start in range(width, vectors.shape[1], width)]
-    for result in _map(function, others, vectors.size):
-        total += result
-    return total
+        return function(slice(width))
+    blocks = [slice(start, start + width) for start in range(0, vectors.shape[1], width)]
+    return reduce(iadd, _map(function, blocks, vectors.size))
 
 
 def weighted_sum(
@@ -91,16 +93,19 @@ def weighted_sum(
 def _map(function: Callable[[slice], _Result], blocks: list[slice], size: int) -> Iterator[_Result]:
     """The results in the order of the blocks; `size` is that of the whole matrix."""
     workers = min(available_cores(), len(blocks)) if size >= _LARGE else 1
-    if workers == 1:
+    if workers <= 1:
         yield from map(function, blocks)
         return
     errors = np.geterr()  # which another thread does not inherit
 
-    def work(block: slice) -> _Result:
+    def work(batch: list[slice]) -> list[_Result]:
         with np.errstate(**errors):
-            return function(block)
+            return [*map(function, batch)]
 
-    yield from _pool(workers).map(work, blocks)
+    length = min(math.ceil(len(blocks) / workers), _BATCH)
+    batches = [blocks[start : start + length] for start in range(0, len(blocks), length)]
+    for results in _pool(workers).map(work, batches):
+        yield from results
 
 
 @cache

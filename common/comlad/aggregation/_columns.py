@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from itertools import pairwise
 from typing import Any
 
@@ -15,9 +15,13 @@ from comlad.aggregation._protocol import ColumnRule
 
 # Sorted columns: float64 of shape (n, w), or the rows of such a matrix, also in float32.
 Columns = NDArray[np.float64] | list[NDArray[np.floating]]
+# The minimum or the maximum of two rows.
+_Step = tuple[np.ufunc, int, int]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
 _FEW, _FEW_FLOAT32 = 12, 24
+# With more distinct rows, to know their copies saves few steps of the network.
+MAX_DISTINCT = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +31,19 @@ class SortedColumns:
     Args:
         reduce: Returns the numbers of w sorted columns: shape (w,) from (n', w).
         trim: The number of values at each end of a sorted column that `reduce` does not get.
+        copies: How many times each row of a block counts, for at most `MAX_DISTINCT` rows; None:
+            once.
     """
 
     reduce: Callable[[Columns], NDArray[np.float64]]
     trim: int = 0
+    copies: tuple[int, ...] | None = None
 
     def __call__(
         self, block: NDArray[np.floating], may_overwrite: bool = False
     ) -> NDArray[np.float64]:
+        if self.copies is not None:
+            return self.reduce(_sort_copies(block, self.copies, self.trim))
         few = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
         # Not for few columns: the network makes two numpy calls for each pair of rows.
         if len(block) > few or block.shape[1] < WIDE:
@@ -177,6 +186,44 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
             np.maximum(lesser, greater, out=greater)
             rows[low], spare = spare, lesser
     return rows[trim : len(rows) - trim]
+
+
+def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> list[NDArray[Any]]:
+    """The result of `_sort_by_network` for so many copies of each row; its rows may be shared."""
+    steps, results = _steps_of_copies(copies, trim)
+    rows = dict(zip(_truth_tables(len(block)), block, strict=True))
+    for result, (function, first, second) in steps.items():
+        rows[result] = function(rows[first], rows[second])
+    return [rows[result] for result in results]
+
+
+@lru_cache(maxsize=2**8)
+def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Step], list[int]]:
+    """The steps of a network that are left if rows have copies, by their result; and its results.
+
+    A row is named by its truth table. Expressions of minima and maxima are equal for all numbers if
+    they are for zeros and ones (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed once.
+    """
+    given = _truth_tables(len(copies))
+    rows = [table for table, count in zip(given, copies, strict=True) for _ in range(count)]
+    steps: dict[int, _Step] = {}
+    for low, high in _network(len(rows)):
+        first, second = rows[low], rows[high]
+        rows[low], rows[high] = first & second, first | second
+        steps.setdefault(rows[low], (np.minimum, first, second))
+        steps.setdefault(rows[high], (np.maximum, first, second))
+    results = rows[trim : len(rows) - trim]
+    used = set(results).difference(given)
+    for result, (_, *operands) in reversed(steps.items()):
+        if result in used:
+            used |= set(operands).difference(given)
+    return {result: step for result, step in steps.items() if result in used}, results
+
+
+@cache
+def _truth_tables(n: int) -> list[int]:
+    """The n rows of the matrix with all 2^n columns of zeros and ones, each as one integer."""
+    return [sum(1 << column for column in range(2**n) if column >> row & 1) for row in range(n)]
 
 
 @cache

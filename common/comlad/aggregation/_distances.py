@@ -6,6 +6,7 @@ inner products. Only that matrix and the sum read all n×Q numbers.
 With `weights`, half of the rows means half of their weight: most rows may then be Byzantine.
 """
 
+from functools import partial
 from operator import gt
 
 import numpy as np
@@ -20,6 +21,8 @@ from comlad.errors import ConfigError
 # temporary arrays stay in the cache.
 _BLOCK = 2**19
 _ROWS, _COLUMNS = 16, 2**14
+# Columns of a small product, and the most rows for which such products are faster than one.
+_PANEL, _FEW = 512, 32
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
 _ALIKE = 1e-4
 # Sums and small multiples of squares up to this do not overflow.
@@ -115,7 +118,15 @@ def squared_distances_to(vectors: Matrix, point: NDArray[np.float64]) -> NDArray
             products += [difference @ difference for difference in differences]
         return np.array(products)
 
+    def squares_of_rows(rows: Rows, columns: slice) -> NDArray[np.float64]:
+        differences = rows.block(columns, np.float64)
+        differences -= point[columns].astype(np.float64)
+        return np.array([difference @ difference for difference in differences])
+
     with np.errstate(over="ignore"):
+        if isinstance(vectors, Rows):
+            width = max(_width(vectors) // 2, 1)
+            return sum_over_blocks(partial(squares_of_rows, vectors), vectors, width)
         return sum_over_blocks(squares, vectors, _COLUMNS)
 
 
@@ -171,6 +182,8 @@ def _squares_from(gram: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _products(vectors: Matrix) -> NDArray[np.float64]:
+    if isinstance(vectors, Rows) and 1 < len(vectors) <= _FEW:
+        return _products_by_panels(vectors)
     if vectors.dtype == np.float64 and not isinstance(vectors, Rows):
         gram: NDArray[np.float64] = vectors @ vectors.T
         return gram
@@ -181,6 +194,28 @@ def _products(vectors: Matrix) -> NDArray[np.float64]:
         return gram
 
     return sum_over_blocks(products, vectors, _width(vectors))
+
+
+def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
+    """The inner products of few rows as a sum of many small matrix products.
+
+    BLAS computes these without copying their factors, in half the time. And numpy lets no other
+    thread run during one product whose result is as small as n × n.
+    """
+    n = len(rows)
+
+    def lower_triangle(columns: slice) -> NDArray[np.float64]:
+        block = rows.block(columns, np.float64)
+        whole = block.shape[1] // _PANEL * _PANEL
+        panels, rest = block[:, :whole].reshape(n, -1, _PANEL).swapaxes(0, 1), block[:, whole:]
+        gram: NDArray[np.float64] = rest @ rest.T
+        # The first row by itself: for a matrix and its own transpose numpy calls a slower routine.
+        gram[0, 0] = block[0] @ block[0]
+        gram[1:] += (panels[:, 1:] @ panels.swapaxes(1, 2)).sum(axis=0)
+        return gram
+
+    gram = sum_over_blocks(lower_triangle, rows, _width(rows) // _PANEL * _PANEL)
+    return np.where(np.tri(n, dtype=bool), gram, gram.T)
 
 
 def _products_about(row: int, vectors: Matrix) -> NDArray[np.float64]:

@@ -57,7 +57,26 @@ class NearestNeighborMixing:
             drawn = order()
             nearest = drawn[np.argsort(distances[:, drawn], kind="stable")]
             weights = (first_copies(nearest, context.weights, count) / count).astype(vectors.dtype)
-        return lambda block: weights @ block
+        return Mixing(weights)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Mixing:
+    """A `ColumnTransform` that multiplies a block by a matrix of shape (n', n)."""
+
+    weights: NDArray[np.floating]
+
+    def __call__(self, block: NDArray[np.floating]) -> NDArray[np.floating]:
+        return self.weights @ block
+
+    def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
+        """The mixing with each distinct row once, and the numbers of their copies, ascending.
+
+        Long vectors mostly have the same neighbours, the shortest ones: there are few such rows.
+        """
+        distinct, copies = np.unique(self.weights, axis=0, return_counts=True)
+        order = copies.argsort(kind="stable")
+        return Mixing(distinct[order]), tuple(copies[order].tolist())
 
 
 def _smallest(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from comlad.memory import release
 
@@ -34,9 +34,13 @@ class Rows:
         return len(self._vectors)
 
     def __getitem__(self, key: tuple[slice, slice]) -> NDArray[np.floating]:
-        vectors, (start, end, _) = self._vectors[key[0]], key[1].indices(self.shape[1])
-        block = np.empty((len(vectors), end - start), self.dtype)
-        for row, (indices, values) in zip(block, vectors, strict=True):
+        return self.block(key[1])[key[0]]
+
+    def block(self, columns: slice, dtype: DTypeLike | None = None) -> NDArray[np.floating]:
+        """Some columns of all rows, by default in the type of the blocks."""
+        start, end, _ = columns.indices(self.shape[1])
+        block = np.empty((len(self), end - start), dtype or self.dtype)
+        for row, (indices, values) in zip(block, self._vectors, strict=True):
             if indices is None:
                 row[:] = values[start:end]
             else:

@@ -19,6 +19,7 @@ from comlad.aggregation._blocks import _LARGE, BLOCK, WIDE, by_columns
 from comlad.aggregation._columns import (
     _FEW,
     _FEW_FLOAT32,
+    MAX_DISTINCT,
     Columns,
     SortedColumns,
     _network,
@@ -101,3 +102,18 @@ def test_ignores_the_same_numpy_errors_in_threads() -> None:
         sums = by_columns(SortedColumns(lambda columns: np.sum(columns, axis=0)), vectors)
 
     assert np.isinf(sums).all()
+
+
+@pytest.mark.parametrize("distinct", range(1, MAX_DISTINCT + 1))
+def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
+    rng = fresh_rng(distinct)
+    block = rng.integers(-4, 5, (distinct, 3000)).astype(np.float32)
+    block.flags.writeable = False
+
+    for copies in rng.integers(1, 8, (20, distinct)).tolist():
+        whole = np.sort(block.repeat(copies, axis=0), axis=0)
+        trim = int(rng.integers((len(whole) + 1) // 2))
+
+        found = SortedColumns(np.array, trim, tuple(copies))(block)
+
+        assert found.tolist() == whole[trim : len(whole) - trim].tolist()

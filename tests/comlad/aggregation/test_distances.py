@@ -2,6 +2,7 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
+from comlad.aggregation import Rows
 from comlad.aggregation._distances import (
     inner_products,
     rows_in_range,
@@ -90,3 +91,17 @@ def test_squared_distances_to_a_mean_follow_from_inner_products() -> None:
     squares = squared_distances_to_mean(inner_products(vectors), weights)
 
     assert squares == pytest.approx(((vectors - weights @ vectors) ** 2).sum(axis=1), rel=1e-11)
+
+
+@pytest.mark.parametrize("n", [1, 2, 13, 33])
+@pytest.mark.parametrize("dimension", [100, 1024, 90_001])
+def test_rows_have_the_products_and_distances_of_their_matrix(n: int, dimension: int) -> None:
+    matrix = fresh_rng(n).normal(0, 1, (n, dimension)).astype(np.float32)
+    matrix[-1] *= 1e30  # its squares overflow in float32
+    rows, point = Rows([(None, row) for row in matrix], dimension, matrix.dtype), np.ones(dimension)
+
+    gram, squares = inner_products(rows), squared_distances_to(rows, point)
+
+    assert (gram == gram.T).all()
+    np.testing.assert_allclose(gram, inner_products(matrix), rtol=1e-9)
+    np.testing.assert_allclose(squares, squared_distances_to(matrix, point), rtol=1e-12)
