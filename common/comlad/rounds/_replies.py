@@ -7,6 +7,7 @@ can read them so.
 
 import zlib
 from collections.abc import Iterable
+from math import isfinite
 from typing import Any
 
 import numpy as np
@@ -203,8 +204,9 @@ def _empty_matrix(rows: int, width: int, dtype: np.dtype[Any]) -> NDArray[Any]:
 def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
     """Raise MessageError unless all values are finite in the type of the rule's vectors."""
     for start in range(0, len(values), 4 * _LONG):
-        finite = np.isfinite(values[start : start + 4 * _LONG].astype(dtype, copy=False))
-        if not finite.all():
+        part = values[start : start + 4 * _LONG].astype(dtype, copy=False)
+        # A sum of squares is finite only if all numbers are; but it may overflow.
+        if not isfinite(np.vdot(part, part)) and not (finite := np.isfinite(part)).all():
             where = start + int(finite.argmin())
             in_type = f" in {dtype}" if np.isfinite(values[where]) else ""
             raise MessageError(f"{values[where]} as value {where}: must be finite{in_type}")
