@@ -90,6 +90,8 @@ class QuadraticObjective(Objective):
         if problem.condition > 1:
             exponents = np.linspace(0, -1, problem.dimension)
             self._curvatures = np.power(problem.condition, exponents, out=exponents)
+        trace = problem.dimension if self._curvatures is None else float(self._curvatures.sum())
+        self._least = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
         self._offsets: tuple[NDArray[np.float64], NDArray[np.float64]] | None = None
 
     @property
@@ -130,15 +132,12 @@ class QuadraticObjective(Objective):
         return result
 
     def loss(self, model: NDArray[np.float64]) -> float:
-        variance = self._heterogeneity**2
-        total = 0.0
-        for block in _blocks(self.dimension):
-            squares = model[block] - self._mean[block]
-            squares *= squares
-            squares += variance
-            if self._curvatures is not None:
-                squares *= self._curvatures[block]
-            total += float(squares.sum())
+        total, curvatures = self._least, self._curvatures
+        # In few calls: a thread that evaluates takes the GIL from the event loop for each.
+        for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
+            distances = model[block] - self._mean[block]
+            scaled = distances if curvatures is None else curvatures[block] * distances
+            total += float(scaled @ distances)
         return self._subsets / 2 * total
 
     def _generate_offsets(self, count: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
@@ -155,5 +154,5 @@ class QuadraticObjective(Objective):
         return Generator(Philox(SeedSequence(self._key, spawn_key=(number,))))
 
 
-def _blocks(length: int) -> list[slice]:
-    return [slice(start, start + _BLOCK) for start in range(0, length, _BLOCK)]
+def _blocks(length: int, width: int = _BLOCK) -> list[slice]:
+    return [slice(start, start + width) for start in range(0, length, width)]
