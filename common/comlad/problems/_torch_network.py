@@ -1,6 +1,7 @@
 """A PyTorch module as a function of a flat vector of parameters."""
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from comlad.allocator import MAX_KEPT_BYTES
 from comlad.config import invalid, loaded_function, require
 from comlad.errors import ConfigError
 from comlad.problems._pretrained import Pretrained
@@ -24,6 +26,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Tensors = Sequence[Any]
 
+# PyTorch's tensors begin at multiples of so many bytes.
+_ALIGNED = 64
 # All threads of a process share PyTorch's generators: what draws from them runs in this one.
 _DRAWS = ThreadPoolExecutor(1, "torch-draws")
 
@@ -106,7 +110,7 @@ class Network:
         values, start = [], 0
         for shape, length, empty in zip(self._shapes, self.lengths, self._no_values, strict=True):
             # Not a view, whose address would not be aligned: that can change the last bits.
-            value = torch.empty(shape)
+            value = _aligned(shape) if 4 * length >= MAX_KEPT_BYTES else torch.empty(shape)
             with np.errstate(over="ignore"):  # if the model diverges
                 value.numpy()[...] = model[start : start + length].reshape(shape)
             values.append(value.to(empty))
@@ -269,6 +273,14 @@ def _device(name: str) -> Any:
     requirement = "PyTorch finds no GPU here: must be 'cpu' or 'auto'"
     require(name == "cpu" or torch.cuda.is_available(), "device", name, requirement)
     return torch.device(name)
+
+
+def _aligned(shape: tuple[int, ...]) -> Any:
+    """Like `torch.empty`, but in numpy's huge pages, which the system provides 5 times as fast."""
+    length = math.prod(shape)
+    memory = np.empty(length + _ALIGNED // 4, np.float32)
+    start = -memory.ctypes.data % _ALIGNED // 4
+    return torch.from_numpy(memory[start : start + length].reshape(shape))
 
 
 def _with_numpy_type(value: Any) -> Any:
