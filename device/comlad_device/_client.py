@@ -198,6 +198,7 @@ class Client:
                 if self._reporter is not None:
                     await stream.write(self._reporter.take())
                     self._reporter.start(assignment)
+                del assignment  # so that the next model can take the memory of this one
 
     async def _join(
         self,

@@ -81,6 +81,8 @@ class RoundDecoder:
         chunk = view_chunk(data, _CHUNK_FIELD)
         message, model = self._parse(data) if chunk is None else (chunk, None)
         if isinstance(message, Chunk):
+            if not message.offset and self._model_start(message.data) is not None:
+                self._previous = None  # the new model can then take the memory of the last one
             if (whole := self._download.add(message)) is None:
                 return None
             message, model = self._parse(whole)
@@ -100,27 +102,32 @@ class RoundDecoder:
 
         Such a model is not copied if it is aligned. Protobuf would copy it twice.
         """
-        size, heads = len(data), bytes(data[:_HEAD_BYTES])
-        for head, dtype in self._model_heads:
-            first = heads.find(head)
-            if first < 0 or heads[:first] != field_head(_ROUND_FIELD, size - first):
-                continue
-            start = first + len(head)
+        if (found := self._model_start(data)) is not None:
+            head, start, dtype = found
             end = start + dtype.itemsize * self._dimension
-            if end > size:
-                continue
-            model = np.frombuffer(data, dtype, self._dimension, start)
-            if not model.flags.aligned:
-                model = model.copy()
-            model.flags.writeable = False
-            try:
-                # A view is possible, too.
-                return pb.Round.FromString(data[end:]), model  # type: ignore[arg-type]
-            except DecodeError as error:
-                raise MessageError("bytes that are not a TrainResponse") from error
+            if end <= len(data) and data[:head] == field_head(_ROUND_FIELD, len(data) - head):
+                model = np.frombuffer(data, dtype, self._dimension, start)
+                if not model.flags.aligned:
+                    model = model.copy()
+                model.flags.writeable = False
+                try:
+                    # A view is possible, too.
+                    return pb.Round.FromString(data[end:]), model  # type: ignore[arg-type]
+                except DecodeError as error:
+                    raise MessageError("bytes that are not a TrainResponse") from error
         response = parse_response(data)
         event = response.WhichOneof("event")
         return getattr(response, event) if event else None, None
+
+    def _model_start(self, data: bytes | memoryview) -> tuple[int, int, np.dtype[Any]] | None:
+        """The offsets of the field and the numbers, and their type, of a model that comes first."""
+        heads = bytes(data[:_HEAD_BYTES])
+        # After a tag of one byte and the length of the Round, whose last byte is below 128.
+        field = next((i + 1 for i in range(1, len(heads)) if heads[i] < 0x80), 0)
+        for head, dtype in self._model_heads:
+            if field and heads.startswith(head, field):
+                return field, field + len(head), dtype
+        return None
 
     def _decode_round(self, message: pb.Round, model: _Model | None) -> Assignment:
         tasks, slots, devices = message.tasks[:], message.slots[:], self._devices

@@ -196,3 +196,16 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
     for each in (plan, own):
         size = len(round_to(Broadcast(each, Downlink()), range(devices)))
         assert size <= RoundDecoder(sample_welcome(N, 10, devices)).max_bytes
+
+
+def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.memory._unused", [])
+    monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 2**20)
+    decoder = RoundDecoder(sample_welcome(N, Q, 2))
+
+    def address(plan: RoundPlan) -> int:
+        *_, received = map(decoder.decode, sent(plan))
+        assert isinstance(received, Assignment)
+        return received.model.ctypes.data
+
+    assert address(plan_of(7)) == address(plan_of(8))
