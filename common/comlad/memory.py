@@ -4,6 +4,7 @@ import logging
 import mmap
 import os
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,8 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.allocator import MAX_KEPT_BYTES
 
 __all__ = [
+    "Patch",
+    "UndoLog",
     "patched",
     "recycled",
     "release",
@@ -24,6 +27,9 @@ __all__ = [
 ]
 
 logger = logging.getLogger(__name__)
+
+# Returns a vector with other values at some indices: `patched`, or that of an `UndoLog`.
+Patch = Callable[[NDArray[Any], NDArray[Any], NDArray[Any]], NDArray[Any]]
 
 # So that a model and a message with a dense vector can take each other's block.
 _SLACK_BYTES = 2**16
@@ -89,6 +95,27 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
     if is_worth_it and not vector.flags.writeable and (own := _used.get(id(vector))):
         own.successor, own.changed = weakref.ref(copy), indices.copy()
     return copy
+
+
+class UndoLog:
+    """Changes vectors in place, each at most once, and keeps the values that it overwrites."""
+
+    def __init__(self) -> None:
+        self._entries: list[tuple[NDArray[Any], NDArray[Any], NDArray[Any]]] = []
+
+    def patch(
+        self, vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]
+    ) -> NDArray[Any]:
+        """The vector itself with other values at some indices; a copy if it is read-only."""
+        if not vector.flags.writeable:
+            return patched(vector, indices, values)
+        self._entries.append((vector, indices, vector[indices]))
+        vector[indices] = values
+        return vector
+
+    def restored(self, vector: NDArray[Any]) -> NDArray[Any]:
+        """A copy of the vector as it was before `patch`; the vector itself if it is unchanged."""
+        return next((patched(*entry) for entry in self._entries if entry[0] is vector), vector)
 
 
 @dataclass(slots=True, eq=False)

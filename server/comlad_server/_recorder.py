@@ -29,6 +29,7 @@ class Recorder:
         checkpoints: Writes a checkpoint if one is due after a record.
         observe: Called with the event of each round.
         with_claims: Adds to a record what devices claimed since the last call.
+        on_evaluated: Called when `finish_if_evaluated` has something to do.
     """
 
     def __init__(
@@ -38,7 +39,10 @@ class Recorder:
         checkpoints: "CheckpointWriter",
         observe: Observer,
         with_claims: Callable[[RoundRecord], RoundRecord],
+        *,
+        on_evaluated: Callable[[], object] = lambda: None,
     ) -> None:
+        self._on_evaluated = on_evaluated
         self._session = session
         self._results = results
         self._checkpoints = checkpoints
@@ -70,6 +74,7 @@ class Recorder:
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
             self._evaluation = asyncio.create_task(in_thread)
+            self._evaluation.add_done_callback(lambda _: self._on_evaluated())
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
@@ -138,9 +143,14 @@ class CheckpointWriter:
         if checkpoints is not None:
             announce(checkpoints.rounds())
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a thread reads a snapshot."""
+        return self._writing is not None and not self._writing.done()
+
     def write_if_due(self, session: Session, *, at_the_end: bool = False) -> None:
         """Start to write a checkpoint if one is due and none is being written."""
-        if self._writing is None or self._writing.done():
+        if not self.is_writing:
             self._start(session, at_the_end=at_the_end)
 
     async def write_last(self, session: Session) -> None:

@@ -112,6 +112,11 @@ class Stream:
             self.tcp.close()
 
     @property
+    def is_sending_round(self) -> bool:
+        """Whether messages are still to be made of a round's model."""
+        return self._next is not None or self._current is not None
+
+    @property
     def addresses(self) -> tuple[str, str] | None:
         """The IP addresses of the server's and the peer's end; None without a counter."""
         return None if self.tcp is None else self.tcp.addresses

@@ -95,8 +95,14 @@ class TrainingRun:
         self._checkpoints = CheckpointWriter(
             checkpoints, results, self._totals, observe, self.connections.send_checkpoints
         )
-        with_claims = self.connections.claims.recorded_in
-        self._recorder = Recorder(self._session, results, self._checkpoints, observe, with_claims)
+        self._recorder = Recorder(
+            self._session,
+            results,
+            self._checkpoints,
+            observe,
+            self.connections.claims.recorded_in,
+            on_evaluated=self.connections.notify,
+        )
 
     async def run(self) -> dict[str, Any]:
         """Run all rounds and write the summary, also if the run fails; returns the summary.
@@ -183,9 +189,8 @@ class TrainingRun:
             connections.count_traffic()
             if (claims := connections.claims).samples:
                 opened.samples, opened.held_out = dict(claims.samples), dict(claims.held_out)
-            closed = session.close_round(
-                opened, None if self.audits is None else secret_generator()
-            )
+            rng = None if self.audits is None else secret_generator()
+            closed = session.close_round(opened, rng, in_place=not self._is_model_in_use)
             if self.audits is not None:
                 self.audits.request_states(closed)  # before the devices get the next round
             self._closed = closed, replied - started, time.perf_counter() - replied
@@ -228,6 +233,10 @@ class TrainingRun:
                 async with asyncio.timeout(devices.deadline_s - elapsed) as deadline:
                     while not may_close():
                         await connections.wait_for_change()
+                        # Now, so that a checkpoint is written while the devices compute.
+                        await self._recorder.finish_if_evaluated()
+                        if self._session.is_over:
+                            return
                         if not connections.ready and opened.shortfall(stated):
                             # Without any connected device the deadline is suspended.
                             deadline.reschedule(None)
@@ -306,6 +315,12 @@ class TrainingRun:
             for warning in self._weight_warnings:
                 if warning not in former:
                     self._observe({"event": "warning", "reason": warning})
+
+    @property
+    def _is_model_in_use(self) -> bool:
+        """True while a model is sent to a slow device, or written to a checkpoint."""
+        is_sent = any(stream.is_sending_round for stream in self.connections.ready)
+        return is_sent or self._checkpoints.is_writing
 
     @property
     def _has_too_few_devices(self) -> bool:

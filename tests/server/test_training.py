@@ -2,30 +2,51 @@
 
 import asyncio
 import json
+import threading
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pytest
 from reply_samples import reply_to
 from run_events import Event
 from samples import payloads_for, small
 
+from comlad.experiment import Prepared
 from comlad.runs import RoundRecord
-from comlad.session import Simulation
+from comlad.session import Simulation, simulate
 from comlad.v1 import training_pb2 as pb
 from comlad_server._stream import Stream
 from comlad_server._training import TrainingRun
+from comlad_server.checkpoints import Checkpoint, Checkpoints
 from comlad_server.result_files import Results
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
+# Its steps change the model in place, unless that is still read.
+SPARSE = small(
+    "rounds=3",
+    devices={"count": 5, "quorum": 3, "deadline_s": 0.05},
+    problem={"kind": "quadratic", "dimension": 200},
+    compressor={"kind": "random-sparsification", "keep": 10, "index": "common"},
+    step={"learning_rate": 0.01},
+    evaluation={"every": 3},
+)
 
 
 class Run:
     """A run in which some devices reply to every round at once, and the others if told to."""
 
-    def __init__(self, results: Results, prompt: Collection[int]) -> None:
+    def __init__(
+        self,
+        results: Results,
+        prompt: Collection[int],
+        prepared: Prepared = PREPARED,
+        checkpoints: Checkpoints | None = None,
+    ) -> None:
         self.records: list[RoundRecord] = []
-        self.training = TrainingRun(PREPARED, results, self.observe)
+        self.training = TrainingRun(prepared, results, self.observe, checkpoints=checkpoints)
+        self._prepared = prepared
         self._connections, self._prompt = self.training.connections, prompt
         self._streams = [self._stream(device) for device in range(5)]
 
@@ -36,7 +57,7 @@ class Run:
     def reply(self, device: int) -> None:
         opened = self._connections._open
         assert opened is not None
-        payload = payloads_for(PREPARED, opened.plan)[device]
+        payload = payloads_for(self._prepared, opened.plan)[device]
         self._connections.receive(self._streams[device], reply_to(opened.plan, [payload]))
 
     def finish(self) -> None:
@@ -49,12 +70,12 @@ class Run:
         asyncio.run(run())
 
     def _stream(self, device: int) -> Stream:
-        async def write(message: bytes) -> None:
-            is_round = pb.TrainResponse.FromString(message).HasField("round")
-            if is_round and device in self._prompt:
-                self.reply(device)
+        return Stream((device,), partial(self.write, device))
 
-        return Stream((device,), write)
+    async def write(self, device: int, message: bytes) -> None:
+        is_round = pb.TrainResponse.FromString(message).HasField("round")
+        if is_round and device in self._prompt:
+            self.reply(device)
 
 
 def test_aggregates_a_reply_that_arrives_while_the_round_closes(tmp_path: Path) -> None:
@@ -86,3 +107,77 @@ def test_writes_a_summary_if_the_last_round_cannot_be_recorded(
             Run(results, prompt=range(5)).finish()
 
     assert json.loads((tmp_path / "summary.json").read_text())["stopped"] == "failed: disk full"
+
+
+def test_keeps_one_model_if_few_coordinates_change(tmp_path: Path) -> None:
+    with Results(tmp_path, SPARSE.experiment) as results:
+        run = Run(results, range(5), SPARSE)
+        model = run.training._session.state.model
+        run.finish()
+
+    *_, (last, _) = simulate(SPARSE)
+    assert model.tobytes() == last.model.tobytes() == np.load(tmp_path / "model.npy").tobytes()
+
+
+def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path: Path) -> None:
+    class SlowDevice(Run):
+        def __init__(self, results: Results) -> None:
+            super().__init__(results, range(4), SPARSE)
+            self.models = list[tuple[np.ndarray, np.ndarray]]()
+            self._has_ended = asyncio.Event()
+
+        async def write(self, device: int, message: bytes) -> None:
+            if device == 0 and (opened := self._connections._open) is not None:
+                self.models.append((opened.plan.model, opened.plan.model.copy()))
+            if device == 4:
+                await self._has_ended.wait()
+            await super().write(device, message)
+
+        def observe(self, event: Event) -> None:
+            super().observe(event)
+            if len(self.records) == 3:
+                self._has_ended.set()
+
+    with Results(tmp_path, SPARSE.experiment) as results:
+        run = SlowDevice(results)
+        run.finish()
+
+    _, *waiting = run.models  # the first one has been sent
+    assert [(model == copy).all() for model, copy in waiting] == [True, True]
+
+
+def test_leaves_the_model_of_a_checkpoint_that_is_being_written(tmp_path: Path) -> None:
+    saved, last_round = dict[int, bytes](), threading.Event()
+
+    class SlowCheckpoints(Checkpoints):
+        def save(self, checkpoint: Checkpoint) -> Path:
+            last_round.wait()
+            saved[checkpoint.snapshot.round] = checkpoint.snapshot.arrays["model"].tobytes()
+            return super().save(checkpoint)
+
+    class Watched(Run):
+        def observe(self, event: Event) -> None:
+            super().observe(event)
+            if len(self.records) == 3:
+                last_round.set()
+
+    with Results(tmp_path, SPARSE.experiment) as results:
+        Watched(results, range(5), SPARSE, SlowCheckpoints(tmp_path, SPARSE, 1)).finish()
+
+    models = {state.round: state.model.tobytes() for state, _ in simulate(SPARSE)}
+    assert len(saved) == 2
+    assert saved.items() <= models.items()
+
+
+def test_writes_the_last_recorded_model_if_an_evaluation_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, (second, _), _ = simulate(SPARSE)
+
+    with Results(tmp_path, SPARSE.experiment) as results:
+        run = Run(results, range(5), SPARSE)
+        monkeypatch.setattr(SPARSE.objective, "loss", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            run.finish()
+
+    assert np.load(tmp_path / "model.npy").tobytes() == second.model.tobytes()

@@ -25,7 +25,6 @@ from comlad.rounds._plan import (
 )
 from comlad.rounds._quorum import ReplyCount, largest_workable, quorum_shortfall
 from comlad.rounds._replies import Replies
-from comlad.rounds._step import update_norm
 from comlad.rounds._weights import first_samples, weight_shortfall
 
 __all__ = [
@@ -50,6 +49,5 @@ __all__ = [
     "plan_round",
     "quorum_shortfall",
     "split_keys",
-    "update_norm",
     "weight_shortfall",
 ]

@@ -17,6 +17,7 @@ from comlad.estimators import (
     fingerprint,
     is_stateful,
 )
+from comlad.memory import Patch, patched
 from comlad.rng import Stream, run_generator
 from comlad.rounds._downlink import next_sent
 from comlad.rounds._plan import LastAccepted, ServerState
@@ -44,14 +45,14 @@ class Outcome:
         distances: By device id, how far the vector that the rule was given lay from the aggregate,
             ‖v_i − g_t‖; infinite or NaN on overflow. Empty if they were not measured, the round
             was skipped, or the gradient code was decoded.
-        columns: The only coordinates of the model that may have changed, ascending; None: all.
+        update_norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
     """
 
     skipped: str | None = None
     suspects: tuple[int, ...] = ()
     decode_failed: bool = False
     distances: Mapping[int, float] = field(default_factory=dict)
-    columns: NDArray[np.int64] | None = field(default=None, compare=False)
+    update_norm: float = field(default=0.0, compare=False)
 
 
 # Byzantine vectors may overflow, which does no harm: the new model is checked.
@@ -62,6 +63,7 @@ def close_round(
     *,
     samples: Mapping[int, int] | None = None,
     measured: bool = False,
+    patch: Patch = patched,
 ) -> tuple[ServerState, Outcome]:
     """Aggregate the accepted replies and update the model; returns the new state and the outcome.
 
@@ -74,6 +76,7 @@ def close_round(
         replies: Their vectors are taken from them, to be freed before the step.
         samples: By device id, the number of samples that it states now.
         measured: Whether to measure the `distances` of the outcome.
+        patch: Makes the new models if few coordinates change. By default the state is not modified.
     """
     if samples:
         state = replace(state, samples=first_samples(replies.prepared, state.samples, samples))
@@ -83,27 +86,27 @@ def close_round(
         if columns is not None and (prepared.keeps_aggregate or not prepared.has_plain_step):
             aggregate, columns = closing.with_zeros(aggregate, columns), None
         is_spare = closing.owns_aggregate and not prepared.keeps_aggregate
-        model, step_state = take_step(prepared, state, aggregate, columns, is_spare)
+        stepped = take_step(prepared, state, aggregate, columns, is_spare=is_spare, patch=patch)
     except ConfigError as error:  # too few vectors for the rule, or a step that overflows
         return closing.skipped(str(error))
     sent, mask_key = state.sent, replies.plan.common_mask_key
     if sent is not None:
+        models, changed = (state.model, stepped.model), stepped.changed
         sent = next_sent(
-            prepared, sent, (state.model, model), state.round, mask_key, columns=columns
+            prepared, sent, models, state.round, mask_key, changed=changed, patch=patch
         )
     new_state = ServerState(
         round=state.round + 1,
-        model=model,
+        model=stepped.model,
         estimator_states=closing.estimator_states,
         last_accepted=closing.last_accepted,
         aggregate=aggregate if prepared.keeps_aggregate else None,  # as large as the model
         decoder_state=closing.decoder_state,
-        step_state=step_state,
+        step_state=stepped.state,
         samples=state.samples,
         sent=sent,
     )
-    outcome = closing.outcome if columns is None else replace(closing.outcome, columns=columns)
-    return new_state, outcome
+    return new_state, replace(closing.outcome, update_norm=stepped.norm)
 
 
 class _Closing:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from comlad.compression import Draws, Payload, TopK, encode_indices, mask_for, max_index_bytes
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.memory import patched, recycled
+from comlad.memory import Patch, patched, recycled
 from comlad.rng import Stream, run_generator
 
 _Model = NDArray[Any]
@@ -71,17 +71,17 @@ class SentModel:
 
     @classmethod
     def first(cls, model: _Model) -> "SentModel":
-        """w_0 = x_0."""
+        """w_0 = x_0, which it does not copy."""
         return cls(model, _digest(_bytes_of(model)))
 
-    def after(self, change: Payload, mask_key: bytes) -> "SentModel":
+    def after(self, change: Payload, mask_key: bytes, patch: Patch = patched) -> "SentModel":
         """The model with a compressed change added."""
         parts = bytes(change.value_bytes), change.index_bytes, mask_key
         updates = (*self.updates, ModelUpdate(self.id, len(change.values), *parts))[-MAX_UPDATES:]
         sizes = accumulate(update.payload_bytes + _FRAMING_BYTES for update in reversed(updates))
         too_old = sum(size > self.model.nbytes for size in sizes)
         new_id = _digest(self.id.to_bytes(8, "little"), *parts)
-        return SentModel(add_change(self.model, change), new_id, updates[too_old:])
+        return SentModel(add_change(self.model, change, patch), new_id, updates[too_old:])
 
     def to_arrays(self) -> dict[str, NDArray[Any]]:
         """The arrays of a snapshot, with the last update: devices may not have got that yet."""
@@ -100,7 +100,7 @@ class SentModel:
             ConfigError: w has another type or shape than x.
         """
         if not arrays:
-            return cls.first(like)
+            return cls.first(like.copy())
         model = arrays.get("model")
         if model is None or (model.dtype, model.shape) != (like.dtype, like.shape):
             raise ConfigError(f"the model of the devices: must be {like.dtype} {like.shape}")
@@ -118,7 +118,8 @@ def next_sent(
     round: int,
     mask_key: bytes,
     *,
-    columns: _Indices | None,
+    changed: _Indices | None,
+    patch: Patch,
 ) -> SentModel:
     """w_{t+1} = w_t + C(x_{t+1} − w_t).
 
@@ -128,7 +129,8 @@ def next_sent(
         models: x_t and x_{t+1}.
         round: t.
         mask_key: That of the round's common mask, if it has one.
-        columns: The only coordinates in which the two models may differ; None: all.
+        changed: The coordinates in which the two differ; x_t is read only if this is None.
+        patch: Makes w_{t+1} if few coordinates are sent.
     """
     experiment, (before, model) = prepared.experiment, models
     draws = Draws(partial(run_generator, experiment.seed, Stream.DOWNLINK, round))
@@ -138,7 +140,7 @@ def next_sent(
     elif prepared.steps_on_mask:
         kept, code = mask_for(experiment.compressor, len(model), mask_key), b""
     else:
-        kept, mask_key = _few_changed(prepared, before, model, columns), b""
+        kept, mask_key = _few_changed(prepared, before, model, changed), b""
         code = b"" if kept is None else encode_indices(kept, len(model))
     if kept is None:
         difference = np.subtract(model, sent.model, out=recycled(len(model), model.dtype))
@@ -146,13 +148,13 @@ def next_sent(
         difference = model[kept] - sent.model[kept]
     difference.clip(-_LARGEST, _LARGEST, out=difference)
     change = experiment.downlink.quantizer.compress(difference, draws)
-    return sent.after(Payload(change.values, change.value_bytes, kept, code), mask_key)
+    return sent.after(Payload(change.values, change.value_bytes, kept, code), mask_key, patch)
 
 
-def add_change(model: _Model, change: Payload) -> _Model:
+def add_change(model: _Model, change: Payload, patch: Patch = patched) -> _Model:
     """The sum w + C(x − w), which server and devices must compute alike."""
     if change.indices is not None:
-        return patched(model, change.indices, model[change.indices] + change.values)
+        return patch(model, change.indices, model[change.indices] + change.values)
     total: _Model = np.add(model, change.values, out=recycled(len(model), model.dtype))
     return total
 
@@ -163,15 +165,15 @@ def model_checksum(model: _Model) -> int:
 
 
 def _few_changed(
-    prepared: Prepared, before: _Model, model: _Model, columns: _Indices | None
+    prepared: Prepared, before: _Model, model: _Model, changed: _Indices | None
 ) -> _Indices | None:
     """The coordinates that a step has changed; None unless to send only these is shorter."""
-    changed = model != before if columns is None else model[columns] != before[columns]
-    count, size = int(np.count_nonzero(changed)), prepared.experiment.downlink.quantizer.max_bytes
+    count = int(np.count_nonzero(model != before)) if changed is None else len(changed)
+    size = prepared.experiment.downlink.quantizer.max_bytes
     is_shorter = size(count) + max_index_bytes(len(model), count) < size(len(model))
     if not (count and is_shorter):
         return None
-    return np.flatnonzero(changed) if columns is None else columns[changed]
+    return np.flatnonzero(model != before) if changed is None else changed
 
 
 def _bytes_of(model: _Model) -> memoryview:

@@ -177,7 +177,8 @@ def initial_state(prepared: Prepared) -> ServerState:
     else:
         model = read_start(experiment.start_from, objective.dimension, objective.dtype)
     model = model.astype(objective.dtype, copy=False)
-    sent = None if experiment.downlink.bits is None else SentModel.first(model)
+    # A copy, since either may be changed in place.
+    sent = None if experiment.downlink.bits is None else SentModel.first(model.copy())
     return ServerState(0, model, sent=sent, samples=prepared.samples if prepared.data.train else {})
 
 

@@ -1,14 +1,14 @@
 """The server's step from an aggregate, with as few arrays of the model's size as possible."""
 
 from math import inf, isfinite, sqrt
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.memory import patched, recycled
+from comlad.memory import Patch, recycled
 from comlad.rounds._plan import ServerState
 from comlad.steps import Adam, Sgd, StepState, blocks
 
@@ -21,14 +21,32 @@ def empty_aggregate(prepared: Prepared) -> _Vector:
     return recycled(prepared.width, dtype)
 
 
+class Stepped(NamedTuple):
+    """The result of the server's step.
+
+    Args:
+        model: x_{t+1}.
+        state: The step's new state.
+        norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
+        changed: The coordinates in which the two differ, ascending; None after a step in all.
+    """
+
+    model: _Vector
+    state: StepState
+    norm: float
+    changed: _Vector | None
+
+
 def take_step(
     prepared: Prepared,
     state: ServerState,
     aggregate: _Vector,
     columns: _Vector | None,
+    *,
     is_spare: bool,
-) -> tuple[_Vector, StepState]:
-    """x_{t+1} and the step's new state.
+    patch: Patch,
+) -> Stepped:
+    """Make x_{t+1} of x_t and the aggregate.
 
     Args:
         prepared: The experiment.
@@ -36,21 +54,26 @@ def take_step(
         aggregate: g_t in these columns.
         columns: The only coordinates that the step changes; None: all.
         is_spare: Whether x_{t+1} may be written over the aggregate.
+        patch: Writes the new values of these columns.
 
     Raises:
-        ConfigError: They would not be finite.
+        ConfigError: The model or the step's state would not be finite; x_t is unchanged.
     """
     step, dtype = prepared.experiment.step, state.model.dtype
-    model = state.model if columns is None else state.model[columns]
+    old = state.model if columns is None else state.model[columns]
     rounded = aggregate.astype(dtype, copy=False)
     if (type(step) is Sgd or type(step) is Adam) and (is_spare or rounded is not aggregate):
-        model, step_state = step(model, rounded, state.round, state.step_state, out=rounded)
+        new, step_state = step(old, rounded, state.round, state.step_state, out=rounded)
     else:
-        model, step_state = step(model, rounded, state.round, state.step_state)
-        model = model.astype(dtype, copy=False)
-    if not all(map(_is_finite, (model, *step_state.values()))):
+        new, step_state = step(old, rounded, state.round, state.step_state)
+        new = new.astype(dtype, copy=False)
+    norm = _distance(old, new)
+    unchecked = [*step_state.values()] if isfinite(norm) else [new, *step_state.values()]
+    if not all(map(_is_finite, unchecked)):
         raise ConfigError("the new model or the step's state would not be finite")
-    return model if columns is None else patched(state.model, columns, model), step_state
+    if columns is None:
+        return Stepped(new, step_state, norm, None)
+    return Stepped(patch(state.model, columns, new), step_state, norm, columns[new != old])
 
 
 def _is_finite(array: NDArray[np.float64]) -> bool:
@@ -58,11 +81,7 @@ def _is_finite(array: NDArray[np.float64]) -> bool:
     return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
 
 
-@np.errstate(over="ignore")
-def update_norm(model: _Vector, new_model: _Vector, columns: _Vector | None = None) -> float:
-    """‖x_{t+1} − x_t‖₂ of models that differ only in `columns`; inf if its square overflows."""
-    if columns is not None:
-        model, new_model = model[columns], new_model[columns]
+def _distance(model: _Vector, new_model: _Vector) -> float:
     total = 0.0
     for block in blocks(len(model)):
         change = new_model[block] - model[block]

@@ -22,6 +22,8 @@ from comlad.audit import AuditedReplies, Auditor, RoundAudit
 from comlad.devices import DeviceStates
 from comlad.estimators import StateVectors, can_recover_fully
 from comlad.experiment import Prepared, draw_participants
+from comlad.memory import Patch, UndoLog, patched
+from comlad.problems import PROBLEMS
 from comlad.rounds import (
     Outcome,
     Replies,
@@ -31,7 +33,6 @@ from comlad.rounds import (
     first_samples,
     initial_state,
     plan_round,
-    update_norm,
     weight_shortfall,
 )
 from comlad.runs import (
@@ -78,7 +79,6 @@ class OpenRound:
         out: Collection[int] = (),
     ) -> None:
         self.plan = plan_round(prepared, state, participants, out)
-        self.model = state.model  # x_t, of which the plan may have a rounded copy
         self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
         self.recovered: set[int] = set()  # devices that fetched their estimator state
         experiment = prepared.experiment
@@ -179,6 +179,7 @@ class Session:
         self._out: Collection[int] = self.totals.excluded  # in the last closed round
         self._diverged = False
         self._recorded = self.state  # after the last round in the totals
+        self._undo: UndoLog | None = None  # of a later step that has overwritten its models
         self._latest = self.state  # after the last round that has a record
         self._evaluated: NDArray[np.float64] | None = None  # until its metrics are added
         self._previous: RoundPlan | None = None  # kept only if the change of its model may be sent
@@ -201,7 +202,7 @@ class Session:
     @property
     def recorded_model(self) -> NDArray[np.float64]:
         """The model after the last recorded round, to which the summary belongs."""
-        return self._recorded.model
+        return self._recorded_state().model
 
     def set_scales(self, prepared: Prepared) -> None:
         """Replace the experiment, before the first round, by that of `with_stated_scales`."""
@@ -236,6 +237,8 @@ class Session:
         opened: OpenRound,
         rng: Generator | None = None,
         audited: Collection[int] | None = None,
+        *,
+        in_place: bool = False,
     ) -> ClosedRound:
         """Aggregate the accepted replies, update the model, and draw the replies to audit.
 
@@ -243,12 +246,18 @@ class Session:
             opened: The round.
             rng: For that draw; None: it comes from the run's seed.
             audited: The ids that a recorded run has drawn.
+            in_place: Whether the caller no longer reads any plan, state or snapshot, so that a step
+                in few coordinates may overwrite the model.
         """
         replies, auditor, audit = opened.replies, self.auditor, None
         draw = None if auditor is None else auditor.draw(opened.plan.round, rng)
         measured = opened.measures_replies or (draw is not None and draw.needs_distances)
+        patch: Patch = patched
+        if in_place and self._recorded is self.state and _may_step_in_place(self._prepared):
+            self._undo = UndoLog()
+            patch = self._undo.patch
         self.state, outcome = close_round(
-            self.state, replies, samples=opened.samples, measured=measured
+            self.state, replies, samples=opened.samples, measured=measured, patch=patch
         )
         if auditor is not None and draw is not None:
             assert isinstance(replies, AuditedReplies)
@@ -288,7 +297,7 @@ class Session:
         sent = opened.byte_count.totals()
         return RoundRecord(
             round=state.round - 1,
-            update_norm=finite(update_norm(opened.model, state.model, outcome.columns)),
+            update_norm=finite(outcome.update_norm),
             attendance=attendance,
             bytes=sent,
             device_bytes=opened.byte_count.by_device(),
@@ -321,11 +330,12 @@ class Session:
         evaluated, self._evaluated = self._evaluated, None
         if self._latest.round == record.round + 1:
             self._recorded, self._recorded_ledger = self._latest, self._latest_ledger
+            self._undo = None
         if record.metrics.get("loss", 0.0) is None:
             assert evaluated is not None
             self._diverged = True
             self.state = ServerState(record.round + 1, evaluated, samples=self.state.samples)
-            self._recorded = self.state
+            self._recorded, self._undo = self.state, None
             self.failure = (
                 f"diverged: the loss is no longer finite after round {record.round}: "
                 "try a smaller learning rate"
@@ -337,8 +347,9 @@ class Session:
         Args:
             device_states: The states of all devices after that round, if they are in this process.
         """
+        state = self._recorded_state()
         summary = {"initial": self._initial, "totals": self.totals.to_json()}
-        return Snapshot.of(self._recorded, summary, device_states or {}, self._recorded_ledger)
+        return Snapshot.of(state, summary, device_states or {}, self._recorded_ledger)
 
     def summary(
         self, engine: str, wall_seconds: float, versions: Mapping[str, str], strangers: int = 0
@@ -351,10 +362,27 @@ class Session:
             versions: The versions of programs and libraries that affect the last bits.
             strangers: The number of connections that were rejected before a device joined.
         """
-        summary = summarise(self._prepared, self._recorded, self._initial, self.totals)
+        summary = summarise(self._prepared, self._recorded_state(), self._initial, self.totals)
         summary["faults"]["strangers"] = strangers
         summary |= {"engine": engine, "wall_seconds": wall_seconds}
         summary["versions"] = {**versions, "numpy": np.__version__}
         if self.failure is not None:
             summary["stopped"] = self.failure
         return summary
+
+    def _recorded_state(self) -> ServerState:
+        """The state after the last recorded round, also if the next one has stepped in place."""
+        state, undo = self._recorded, self._undo
+        if undo is not None:
+            sent = state.sent and replace(state.sent, model=undo.restored(state.sent.model))
+            state = replace(state, model=undo.restored(state.model), sent=sent)
+            self._recorded, self._undo = state, None
+        return state
+
+
+def _may_step_in_place(prepared: Prepared) -> bool:
+    """Check that no part of a run reads x_t after the step. A plug-in may keep any model."""
+    experiment = prepared.experiment
+    if experiment.audit is not None or experiment.downlink.delta or experiment.evaluation.gradients:
+        return False
+    return type(experiment.problem) in PROBLEMS.builtin.values()

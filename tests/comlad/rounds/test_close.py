@@ -16,7 +16,7 @@ from samples import (
 from comlad.aggregation import Aggregation, Context, Mean
 from comlad.compression import Payload
 from comlad.experiment import Prepared, byzantine_devices
-from comlad.rounds import Outcome, ServerState, initial_state, update_norm
+from comlad.rounds import Outcome, Replies, ServerState, close_round, initial_state, plan_round
 
 LONG = {"kind": "linear-regression", "dimension": 80}
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
@@ -266,13 +266,17 @@ class TestDecodableCodes:
         assert outcome.skipped is None
 
 
-def test_the_update_norm_is_the_distance_of_two_models() -> None:
-    assert update_norm(np.full(6, 10.0), np.full(6, 8.5)) == pytest.approx(1.5 * np.sqrt(6))
+@pytest.mark.parametrize(("value", "norm"), [(3.0, 1.5 * np.sqrt(6)), (1e200, np.inf)])
+def test_the_update_norm_is_that_of_the_step_unless_it_overflows(value: float, norm: float) -> None:
+    prepared = uncompressed("step.learning_rate=0.5", aggregator={"kind": "mean"})
+    replies = Replies(prepared, plan_round(prepared, before := initial_state(prepared)))
+    for device in replies.missing():
+        replies.accept(device, np.full(6, value).tobytes(), b"")
 
+    state, outcome = close_round(before, replies)
 
-@pytest.mark.parametrize(("before", "after"), [(0.0, 1e200), (-1e308, 1e308)])
-def test_the_update_norm_is_infinite_if_its_square_overflows(before: float, after: float) -> None:
-    assert update_norm(np.full(6, before), np.full(6, after)) == np.inf
+    assert state.model == pytest.approx(before.model - 0.5 * value)
+    assert outcome.update_norm == pytest.approx(norm)
 
 
 def test_ignores_a_huge_byzantine_vector() -> None:

@@ -51,6 +51,22 @@ def test_rows_give_the_aggregate_of_their_matrix(
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=100 * np.finfo(dtype).eps)
 
 
+@pytest.mark.parametrize("rule", ["trimmed-mean", "median", "meamed", "phocas", "mean"])
+@pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighbourhoods, or few
+@pytest.mark.parametrize(("n", "f"), [(2, 0), (6, 1), (13, 3), (40, 9)])
+def test_mixed_rows_give_the_aggregate_of_their_matrix(
+    n: int, f: int, spread: float, rule: str
+) -> None:
+    rng = fresh_rng(n)
+    matrix = rng.normal(size=(n, 45_001)) * (1 + spread * rng.random((n, 1)))
+    rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
+    aggregation, context = Aggregation.of(NNM | {"kind": rule}), Context(f, fresh_rng)
+
+    found = aggregation.by_blocks(rows, context, np.empty(matrix.shape[1]))
+
+    np.testing.assert_allclose(found, aggregation(matrix, context), atol=1e-13)
+
+
 @pytest.mark.parametrize(
     "tables",
     [
@@ -78,7 +94,7 @@ def test_a_run_has_the_bits_that_a_matrix_gives(
 def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
     kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run() -> tuple[list[Any], list[Any], Any]:
+    def run() -> tuple[list[Any], list[Any]]:
         prepared = experiment(
             2000,
             compressor={"kind": kind, "keep": 10},
@@ -94,15 +110,14 @@ def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
             assert sent is not None
             exact.append((closed.state.model.tobytes(), sent.model.tobytes(), sent.id))
             close += [record.update_norm, *closed.outcome.distances.values()]
-        return exact, close, closed.outcome.columns
+        return exact, close
 
-    exact, close, _ = run()
+    exact, close = run()
     monkeypatch.setattr("comlad.rounds._sparse_rule._WIDTH", 500)
     monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 8000)
-    *found, columns = run()
+    monkeypatch.delattr("comlad.rounds._close.aggregate_sparse")
 
-    assert found == [exact, pytest.approx(close)]
-    assert len(columns) < 250
+    assert [*run()] == [exact, pytest.approx(close)]
 
 
 def test_a_round_takes_memory_for_the_new_model_only(monkeypatch: pytest.MonkeyPatch) -> None:
