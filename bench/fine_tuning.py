@@ -8,16 +8,24 @@ from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 
 from bench.cluster import WatchedServer, run
+from bench.loops import Traffic, seconds_of_round
 from bench.page import Topic, goal
 
 __all__ = ["measure"]
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
+_BYTES = 4 * 81_912_576
 _RATE, _MOMENTUM = 1e-4, 0.9
+_DENSE = {
+    "aggregator": {"kind": "mean"},
+    "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
+}
+_RECIPE = {"local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}}}
 _ROWS = {"a round, s": 1.2, "the run, s": 1.2, "results, MB": None}  # with the goal of the ratio
 
 _TITLE = "Full fine-tuning"
@@ -28,8 +36,10 @@ both ways, the mean, and a Nesterov step. The loop by hand
 receives straight into tensors; gRPC for Python copies every byte several times. The loop checks
 nothing, and steps in place with `torch.optim.SGD`. Times are the server's processor seconds: for a
 round, without the first and the last, and for the whole run of {_ROUNDS} rounds with its start and
-its results. The results of comlad are `fine-tuned/`, `model.npy`, and a checkpoint, which adds the
-momentum."""
+its results. In a run comlad also evaluates the model twice, computes a gradient to compare the
+devices' arithmetic, and writes a checkpoint. Its results are `fine-tuned/`, `model.npy`, and that
+checkpoint, which adds the momentum. The bare gRPC loop only exchanges the dense bytes. With the
+[default recipe](exchange.md) devices send 0.16 bits a parameter; the loop by hand stays dense."""
 
 
 def measure(quick: bool) -> Topic:
@@ -37,17 +47,23 @@ def measure(quick: bool) -> Topic:
     if find_spec("transformers") is None:
         return Topic(_TITLE, "Not measured: needs comlad[models].", (), ())
     with TemporaryDirectory() as directory:
-        own = _comlad(Path(directory))
+        own, (recipe, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _RECIPE))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
             loop, *_ = pool.map(partial(_by_hand, Path(directory)), range(_DEVICES + 1))
     rows = [
         (label, ours, theirs, ours / theirs, goal(ours / theirs, limit))
         for (label, limit), ours, theirs in zip(_ROWS.items(), own, loop, strict=True)
     ]
+    bare = seconds_of_round(Traffic(_BYTES, _BYTES, _DEVICES), _ROUNDS - 2).server
+    others = {
+        "a round of the bare gRPC loop, s": bare,
+        "a round with the default recipe, s": recipe,
+    }
+    rows += [(label, seconds, loop[0], seconds / loop[0], "") for label, seconds in others.items()]
     return Topic(_TITLE, _TEXT, ("", "comlad", "by hand", "ratio", "goal"), rows)
 
 
-def _comlad(directory: Path) -> tuple[float, float, float]:
+def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:
     """Processor seconds of a round and of the run, and MB of the results."""
     data = directory / "tokens.npz"
     np.savez(data, input_ids=np.random.default_rng(0).integers(1000, size=(10, _TOKENS)))
@@ -62,11 +78,9 @@ def _comlad(directory: Path) -> tuple[float, float, float]:
             "length": _TOKENS,
         },
         "sampling": {"batch": 1},
-        "aggregator": {"kind": "mean"},
-        "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
         "evaluation": {"every": _ROUNDS, "samples": 2},
     }
-    run(tables, server=(server := WatchedServer()), options=())
+    run(tables | method, server=(server := WatchedServer()), options=())
     cpu = server.cpu_seconds
     return (cpu[_ROUNDS - 1] - cpu[1]) / (_ROUNDS - 2), cpu[_ROUNDS], server.result_bytes / 1e6
 

@@ -20,7 +20,7 @@ __all__ = ["measure", "measure_few_bits", "measure_memory"]
 
 _Tables = dict[str, Any]
 
-_PROCESSES, _ROUNDS = 4, 8
+_PROCESSES, _ROUNDS = 4, 16
 _KEPT = {"kind": "random-sparsification", "keep": 0.01}
 _SPARSE: _Tables = {"compressor": _KEPT}
 _DIMENSION, _LARGEST = 10**7, 10**8
@@ -37,8 +37,8 @@ _TEXT = f"""\
 mean. *time* is that of a round, without the first, divided by that of a bare gRPC loop which
 exchanges the same bytes in chunks of 1 MiB, computes nothing and has the same settings of malloc.
 *memory* is the server's peak, beyond what it needs while it waits for devices, divided by the size
-of the model and of the replies of a round. The server keeps x_t while it makes x_{{t+1}}: for slow
-devices, evaluation and checkpoints, and in case the step fails. No checkpoints are written here."""
+of the model and of the replies of a round. A sparse step is made in place, [unless the model is
+still read](networks.md#memory). No checkpoints are written here."""
 
 _BITS_TEXT = f"""\
 The same {_PROCESSES} devices and {_DIMENSION:,} parameters, on loopback, where bytes cost least.
@@ -59,7 +59,7 @@ def measure(quick: bool) -> Topic:
     """Compare time and memory with the least that the messages need."""
     rows: list[Sequence[Cell]] = []
     for label, devices, dimension, more, time_goal, memory_goal in _CASES[: 1 if quick else None]:
-        repeat = 1 if quick or rows else 2
+        repeat = 1 if quick or rows else 5
         seconds, time, peak, memory = medians(partial(_compare, devices, dimension, more), repeat)
         goals = goal(time, time_goal), goal(memory, memory_goal)
         rows.append((label, dimension, seconds, time, goals[0], peak, memory, goals[1]))

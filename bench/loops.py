@@ -1,12 +1,14 @@
 """The least a parameter server can be: a loop over gRPC streams, as an upper bound for comlad.
 
 In each round the server writes a message to each device process and waits for their replies.
-`Traffic` only moves bytes; `ComLad` also has the arithmetic of Com-LAD in plain numpy. Messages
-travel in chunks of 1 MiB, into a buffer that is used again: several times as fast as whole ones.
-The processes have the settings of malloc that those of comlad have.
+`Traffic` only moves bytes; `ComLad` also has the arithmetic of Com-LAD in plain numpy, and in
+`Gradients` devices compute those of a network. Messages travel in chunks of 1 MiB, into a buffer
+that is used again: several times as fast as whole ones. The processes have the settings of malloc
+that those of comlad have.
 
     python -m bench.loops traffic 880 240       bytes down and up
     python -m bench.loops com-lad 100 30        dimension, and coordinates kept
+    python -m bench.loops gradients 25 13       samples of a batch, and devices
 """
 
 import argparse
@@ -17,7 +19,7 @@ import sys
 import time
 from collections.abc import Callable, Generator
 from dataclasses import astuple, dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import grpc
 import grpc.aio
@@ -37,11 +39,12 @@ from bench.numpy_lad import (
 from bench.settings import BYZANTINE, DEVICES, LEARNING_RATE, LOAD, TRIM
 from comlad.allocator import keep_freed_memory, share_freed_memory
 
-__all__ = ["ComLad", "Traffic", "rounds_per_second"]
+__all__ = ["ComLad", "Gradients", "Seconds", "Traffic", "rounds_per_second", "seconds_of_round"]
 
 _OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 _METHOD = "/bench.Loop/Train"
 _CHUNK = 2**20
+_CNN_PARAMETERS = 431_080
 
 # The server's part: yields the messages of a round by device, and is sent the replies.
 _Rounds = Generator[list[bytes], list[bytes], None]
@@ -103,11 +106,54 @@ class ComLad:
         return reply
 
 
-_Work = Traffic | ComLad
-_WORK: dict[str, type[_Work]] = {"traffic": Traffic, "com-lad": ComLad}
+@dataclass(frozen=True, slots=True)
+class Gradients:
+    """Devices return gradients of the network `cnn` on random images; the server ignores them."""
+
+    batch: int
+    devices: int
+
+    def rounds(self) -> _Rounds:
+        model = np.random.default_rng(0).normal(0, 0.02, _CNN_PARAMETERS).astype(np.float32)
+        while True:
+            yield [model.tobytes()] * self.devices
+
+    def device(self, device: int) -> _Reply:
+        import torch
+        from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+        from comlad.problems._torch_modules import cnn
+
+        torch.set_num_threads(1)
+        module, images = cnn((1, 28, 28), 10), torch.rand(self.batch, 1, 28, 28)
+        parameters, labels = [*module.parameters()], torch.randint(10, (self.batch,))
+
+        def reply(message: bytes) -> bytes:
+            vector_to_parameters(torch.frombuffer(message, dtype=torch.float32), parameters)
+            loss = torch.nn.functional.cross_entropy(module(images), labels)
+            gradient = parameters_to_vector(torch.autograd.grad(loss, parameters))
+            return bytes(gradient.numpy().data)
+
+        return reply
+
+
+_Work = Traffic | ComLad | Gradients
+_WORK: dict[str, type[_Work]] = {"traffic": Traffic, "com-lad": ComLad, "gradients": Gradients}
+
+
+class Seconds(NamedTuple):
+    """The duration of a round, and the processor time that the server takes for it."""
+
+    wall: float
+    server: float
 
 
 def rounds_per_second(work: _Work, rounds: int) -> float:
+    """The speed of `seconds_of_round`."""
+    return 1 / seconds_of_round(work, rounds).wall
+
+
+def seconds_of_round(work: _Work, rounds: int) -> Seconds:
     """Run the loop with a process for the server and one for each device."""
     kind = next(kind for kind, known in _WORK.items() if isinstance(work, known))
     command = [sys.executable, "-m", "bench.loops", kind, *map(str, astuple(work))]
@@ -120,10 +166,10 @@ def rounds_per_second(work: _Work, rounds: int) -> float:
             subprocess.Popen([*command, "--join", address, "--device", str(device)])
             for device in range(work.devices)
         ]
-        seconds: float = json.loads(server.stdout.readline())
+        seconds = Seconds(*json.loads(server.stdout.readline()))
         for device in devices:
             device.wait()
-    return rounds / seconds
+    return seconds
 
 
 async def _write(stream: Any, message: bytes) -> None:
@@ -173,12 +219,13 @@ async def _serve(work: _Work, rounds: int) -> None:
     messages = next(computation)
     for round in range(rounds + 1):
         if round == 1:  # the first one allocates the buffers
-            started = time.perf_counter()
+            started, used = time.perf_counter(), time.process_time()
         await asyncio.gather(*(_write(contexts[i], each) for i, each in enumerate(messages)))
         await all_replied.wait()
         all_replied.clear()
         messages = computation.send([replies.pop(device) for device in range(work.devices)])
-    print(json.dumps(time.perf_counter() - started), flush=True)
+    seconds = time.perf_counter() - started, time.process_time() - used
+    print(json.dumps([each / rounds for each in seconds]), flush=True)
     await asyncio.gather(*(context.write(b"") for context in contexts.values()))  # the end
     await server.stop(5)
 

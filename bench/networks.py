@@ -14,6 +14,7 @@ from typing import Any
 
 from bench.byzfl import Training, load_byzfl
 from bench.cluster import round_seconds
+from bench.loops import Gradients, seconds_of_round
 from bench.page import Topic, goal
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -36,6 +37,7 @@ _EXPERIMENT: dict[str, Any] = {
 }
 # In the first rounds libraries allocate memory and start threads.
 _WARM_UP = 3
+_BARE = Gradients(_BATCH, _DEVICES)
 
 _Function = Callable[[], object]
 
@@ -44,13 +46,15 @@ _TEXT = f"""\
 {_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a convolutional network with 431,080
 parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. *time* is relative
 to the gradients of the same {_DEVICES} batches in a plain PyTorch loop on all cores, without
-devices, bytes or aggregation."""
+devices, bytes or aggregation. In the bare loop ([loops.py](../bench/loops.py)) {_DEVICES} processes
+compute these gradients and exchange them over gRPC, and the server does nothing with them: no
+program with Python's gRPC can be much faster."""
 _BYZFL_TEXT = "ByzFL 0.0.11 runs its own training loop with the same model, batches and rule."
 
 
 def measure(quick: bool) -> Topic:
     """Compare both engines and ByzFL with the gradients alone."""
-    rounds = 5 if quick else 20
+    rounds = 5 if quick else 40
     try:
         prepared = prepare(read_experiment({**_EXPERIMENT, "rounds": rounds + _WARM_UP}))
     except ConfigError as error:  # without PyTorch or the images
@@ -64,6 +68,7 @@ def measure(quick: bool) -> Topic:
         ("gradients alone", gradients, None),
         ("comlad, one process", times["round"], 1.15),
         (f"comlad, {_DEVICES} device processes", _time_processes(prepared), 1.3),
+        ("bare loop, as many processes", seconds_of_round(_BARE, rounds).wall, None),
     ]
     if byzfl:
         results.append(("ByzFL", min(times[name] for name in byzfl), None))
