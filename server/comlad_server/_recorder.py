@@ -29,7 +29,7 @@ class Recorder:
         checkpoints: Writes a checkpoint if one is due after a record.
         observe: Called with the event of each round.
         with_claims: Adds to a record what devices claimed since the last call.
-        on_evaluated: Called when `finish_if_evaluated` has something to do.
+        on_evaluated: Called when an evaluation in a thread has ended.
     """
 
     def __init__(

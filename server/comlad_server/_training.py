@@ -243,6 +243,8 @@ class TrainingRun:
                             await self._wait_for_any_device()
                             deadline.reschedule(loop.time() + devices.deadline_s)
             except TimeoutError:
+                if not deadline.expired():  # of an evaluation, or of the disk
+                    raise
                 if missing := replies.missing():
                     connections.deadline_missed(missing)
                     self._observe({"event": "late", "round": number, "devices": missing})

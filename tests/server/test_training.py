@@ -181,3 +181,23 @@ def test_writes_the_last_recorded_model_if_an_evaluation_fails(
             run.finish()
 
     assert np.load(tmp_path / "model.npy").tobytes() == second.model.tobytes()
+
+
+def test_does_not_take_the_timeout_of_an_evaluation_for_a_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class SilentAfterOneRound(Run):
+        def reply(self, device: int) -> None:
+            if not self.training._session.state.round:
+                super().reply(device)
+
+    def loss(model: object) -> float:
+        raise TimeoutError("no test set")
+
+    prepared = small("rounds=2", devices={"count": 5, "quorum": 3, "too_few": "stop"})
+    with Results(tmp_path, prepared.experiment) as results:
+        run = SilentAfterOneRound(results, range(5), prepared)
+        monkeypatch.setattr(prepared.objective, "loss", loss)
+
+        with pytest.raises(TimeoutError, match="no test set"):
+            run.finish()
