@@ -199,22 +199,23 @@ def _products(vectors: Matrix) -> NDArray[np.float64]:
 def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
     """The inner products of few rows as a sum of many small matrix products.
 
-    BLAS computes these without copying their factors, in half the time. And numpy lets no other
-    thread run during one product whose result is as small as n × n.
+    BLAS computes these without copying their factors, in half the time. And threads can share the
+    work: numpy holds the GIL during a single product whose result is as small as n × n.
     """
-    n = len(rows)
+    n, half = len(rows), (len(rows) + 1) // 2
 
-    def lower_triangle(columns: slice) -> NDArray[np.float64]:
-        block = rows.block(columns, np.float64)
-        whole = block.shape[1] // _PANEL * _PANEL
-        panels, rest = block[:, :whole].reshape(n, -1, _PANEL).swapaxes(0, 1), block[:, whole:]
-        gram: NDArray[np.float64] = rest @ rest.T
-        # The first row by itself: for a matrix and its own transpose numpy calls a slower routine.
-        gram[0, 0] = block[0] @ block[0]
-        gram[1:] += (panels[:, 1:] @ panels.swapaxes(1, 2)).sum(axis=0)
+    def products(columns: slice) -> NDArray[np.float64]:
+        block, gram = rows.block(columns, np.float64), np.empty((n, n))
+        if rest := -block.shape[1] % _PANEL:
+            block = np.pad(block, [(0, 0), (0, rest)])
+        panels = block.reshape(n, -1, _PANEL).swapaxes(0, 1)
+        # For a matrix and its own transpose numpy calls a slower routine. The halves have one
+        # shape, so that neither is rounded differently, which would decide ties.
+        for part in slice(half), slice(n - half, n):
+            gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
         return gram
 
-    gram = sum_over_blocks(lower_triangle, rows, _width(rows) // _PANEL * _PANEL)
+    gram = sum_over_blocks(products, rows, _width(rows) // _PANEL * _PANEL)
     return np.where(np.tri(n, dtype=bool), gram, gram.T)
 
 

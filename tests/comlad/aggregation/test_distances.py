@@ -4,6 +4,7 @@ from samples import fresh_rng
 
 from comlad.aggregation import Rows
 from comlad.aggregation._distances import (
+    _products,
     inner_products,
     rows_in_range,
     squared_distances_to,
@@ -105,3 +106,10 @@ def test_rows_have_the_products_and_distances_of_their_matrix(n: int, dimension:
     assert (gram == gram.T).all()
     np.testing.assert_allclose(gram, inner_products(matrix), rtol=1e-9)
     np.testing.assert_allclose(squares, squared_distances_to(matrix, point), rtol=1e-12)
+
+
+def test_no_row_is_rounded_unlike_the_others() -> None:
+    vector = fresh_rng().normal(0, 1, 2**18).astype(np.float32)
+    rows = Rows([(None, sign * vector) for sign in (1, -1, 1, -1)], len(vector), vector.dtype)
+
+    assert len(set(np.abs(_products(rows)).flat)) == 1
