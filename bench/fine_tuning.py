@@ -26,7 +26,8 @@ _DENSE = {
     "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
 }
 _RECIPE = {"local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}}}
-_ROWS = {"a round, s": 1.2, "the run, s": 1.2, "results, MB": None}  # with the goal of the ratio
+# With the goal of the ratio.
+_ROWS = {"comlad, a round, s": 1.2, "comlad, the run, s": 1.2, "comlad, results, MB": None}
 
 _TITLE = "Full fine-tuning"
 _TEXT = f"""\
@@ -56,11 +57,11 @@ def measure(quick: bool) -> Topic:
     ]
     bare = seconds_of_round(Traffic(_BYTES, _BYTES, _DEVICES), _ROUNDS - 2).server
     others = {
-        "a round of the bare gRPC loop, s": bare,
-        "a round with the default recipe, s": recipe,
+        "the bare loop, a round, s": bare,
+        "comlad, a round of the recipe, s": recipe,
     }
     rows += [(label, seconds, loop[0], seconds / loop[0], "") for label, seconds in others.items()]
-    return Topic(_TITLE, _TEXT, ("", "comlad", "by hand", "ratio", "goal"), rows)
+    return Topic(_TITLE, _TEXT, ("", "over gRPC", "by hand", "ratio", "goal"), rows)
 
 
 def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:

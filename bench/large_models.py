@@ -2,19 +2,18 @@
 
 import subprocess
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 import psutil
 import tomli_w
 
 from bench.cluster import WatchedServer, round_seconds, run
 from bench.loops import Traffic, rounds_per_second
 from bench.page import Cell, Topic, commit_of, goal
-from bench.timing import medians
 
 __all__ = ["measure", "measure_few_bits", "measure_memory"]
 
@@ -37,8 +36,9 @@ _TEXT = f"""\
 mean. *time* is that of a round, without the first, divided by that of a bare gRPC loop which
 exchanges the same bytes in chunks of 1 MiB, computes nothing and has the same settings of malloc.
 *memory* is the server's peak, beyond what it needs while it waits for devices, divided by the size
-of the model and of the replies of a round. A sparse step is made in place, [unless the model is
-still read](networks.md#memory). No checkpoints are written here."""
+of the model and of the replies of a round. Sparse steps are made in place, [until a round closes
+while its model is still read](networks.md#memory). No checkpoints are written here. Of several runs
+times are the median, and memory is the most."""
 
 _BITS_TEXT = f"""\
 The same {_PROCESSES} devices and {_DIMENSION:,} parameters, on loopback, where bytes cost least.
@@ -60,7 +60,8 @@ def measure(quick: bool) -> Topic:
     rows: list[Sequence[Cell]] = []
     for label, devices, dimension, more, time_goal, memory_goal in _CASES[: 1 if quick else None]:
         repeat = 1 if quick or rows else 5
-        seconds, time, peak, memory = medians(partial(_compare, devices, dimension, more), repeat)
+        runs = np.array([_compare(devices, dimension, more) for _ in range(repeat)])
+        (seconds, time), (peak, memory) = np.median(runs[:, :2], axis=0), runs[:, 2:].max(axis=0)
         goals = goal(time, time_goal), goal(memory, memory_goal)
         rows.append((label, dimension, seconds, time, goals[0], peak, memory, goals[1]))
     columns = ("", "Q", "seconds per round", "time", "goal", "server's peak, MB", "memory", "goal")

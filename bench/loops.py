@@ -153,12 +153,14 @@ def rounds_per_second(work: _Work, rounds: int) -> float:
     return 1 / seconds_of_round(work, rounds).wall
 
 
-def seconds_of_round(work: _Work, rounds: int) -> Seconds:
-    """Run the loop with a process for the server and one for each device."""
+def seconds_of_round(work: _Work, rounds: int, warm_up: int = 1) -> Seconds:
+    """Run the loop with a process for the server and one for each device, after a warm-up."""
     kind = next(kind for kind, known in _WORK.items() if isinstance(work, known))
     command = [sys.executable, "-m", "bench.loops", kind, *map(str, astuple(work))]
     with subprocess.Popen(
-        [*command, "--serve", str(rounds)], stdout=subprocess.PIPE, text=True
+        [*command, "--serve", str(rounds), "--warm-up", str(warm_up)],
+        stdout=subprocess.PIPE,
+        text=True,
     ) as server:
         assert server.stdout is not None
         address = server.stdout.readline().strip()
@@ -190,7 +192,7 @@ async def _read(stream: Any, buffer: bytearray) -> Any:
     return buffer
 
 
-async def _serve(work: _Work, rounds: int) -> None:
+async def _serve(work: _Work, rounds: int, warm_up: int) -> None:
     contexts: dict[int, grpc.aio.ServicerContext[bytes, bytes]] = {}
     replies: dict[int, bytes] = {}
     all_connected, all_replied = asyncio.Event(), asyncio.Event()
@@ -217,8 +219,8 @@ async def _serve(work: _Work, rounds: int) -> None:
     await all_connected.wait()
     computation = work.rounds()
     messages = next(computation)
-    for round in range(rounds + 1):
-        if round == 1:  # the first one allocates the buffers
+    for round in range(warm_up + rounds):
+        if round == warm_up:  # the first ones allocate the buffers
             started, used = time.perf_counter(), time.process_time()
         await asyncio.gather(*(_write(contexts[i], each) for i, each in enumerate(messages)))
         await all_replied.wait()
@@ -251,6 +253,7 @@ def _main() -> None:
     parser.add_argument("--rounds", type=int, default=1000)
     # For the processes of the loop.
     parser.add_argument("--serve", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--warm-up", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--join", help=argparse.SUPPRESS)
     parser.add_argument("--device", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -264,7 +267,7 @@ def _main() -> None:
         share_freed_memory()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         if options.join is None:
-            runner.run(_serve(work, options.serve))
+            runner.run(_serve(work, options.serve, options.warm_up))
         else:
             runner.run(_join(work, options.join, options.device))
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 from bench.byzfl import Training, load_byzfl
@@ -47,8 +47,8 @@ _TEXT = f"""\
 parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. *time* is relative
 to the gradients of the same {_DEVICES} batches in a plain PyTorch loop on all cores, without
 devices, bytes or aggregation. In the bare loop ([loops.py](../bench/loops.py)) {_DEVICES} processes
-compute these gradients and exchange them over gRPC, and the server does nothing with them: no
-program with Python's gRPC can be much faster."""
+compute these gradients and exchange them over gRPC, and the server does nothing with them. Rounds
+of processes are means without the first {_WARM_UP}, the others medians."""
 _BYZFL_TEXT = "ByzFL 0.0.11 runs its own training loop with the same model, batches and rule."
 
 
@@ -68,7 +68,7 @@ def measure(quick: bool) -> Topic:
         ("gradients alone", gradients, None),
         ("comlad, one process", times["round"], 1.15),
         (f"comlad, {_DEVICES} device processes", _time_processes(prepared), 1.3),
-        ("bare loop, as many processes", seconds_of_round(_BARE, rounds).wall, None),
+        ("bare loop, as many processes", seconds_of_round(_BARE, rounds, _WARM_UP).wall, None),
     ]
     if byzfl:
         results.append(("ByzFL", min(times[name] for name in byzfl), None))
@@ -103,7 +103,7 @@ def _time_processes(prepared: Prepared) -> float:
     """Seconds of a round with a process for each device."""
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(run_processes(prepared, Path(directory)))
-        return median(round_seconds(Path(directory))[_WARM_UP:])
+        return mean(round_seconds(Path(directory))[_WARM_UP:])
 
 
 def _plain_loops(batches: list[tuple[Any, Any]]) -> dict[str, _Function]:
