@@ -106,7 +106,10 @@ class UndoLog:
     def patch(
         self, vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]
     ) -> NDArray[Any]:
-        """The vector itself with other values at some indices; a copy if it is read-only."""
+        """The vector itself with other values at some indices.
+
+        A read-only one, as from `patched`, is passed on to that: its second block exists already.
+        """
         if not vector.flags.writeable:
             return patched(vector, indices, values)
         self._entries.append((vector, indices, vector[indices]))

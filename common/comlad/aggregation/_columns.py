@@ -20,7 +20,7 @@ _Step = tuple[np.ufunc, int, int]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
 _FEW, _FEW_FLOAT32 = 12, 24
-# With more distinct rows, to know their copies saves few steps of the network.
+# With more distinct rows, the network for their copies is hardly shorter than the whole one.
 MAX_DISTINCT = 6
 
 
@@ -199,7 +199,7 @@ def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> lis
 
 @lru_cache(maxsize=2**8)
 def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Step], list[int]]:
-    """The steps of a network that are left if rows have copies, by their result; and its results.
+    """Simplify the network for rows with copies; returns its steps by result, and the sorted rows.
 
     A row is named by its truth table. Expressions of minima and maxima are equal for all numbers if
     they are for zeros and ones (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed once.

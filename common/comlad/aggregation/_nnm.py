@@ -72,7 +72,7 @@ class Mixing:
     def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
         """The mixing with each distinct row once, and the numbers of their copies, ascending.
 
-        Long vectors mostly have the same neighbours, the shortest ones: there are few such rows.
+        In high dimension most vectors have the same neighbours, those of least norm.
         """
         distinct, copies = np.unique(self.weights, axis=0, return_counts=True)
         order = copies.argsort(kind="stable")

@@ -106,7 +106,7 @@ def trimmed_mean_of_sparse(
     if weights is not None:
         shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
         return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
-    # Nothing is left of a column with at most `trim` values, and in very sparse vectors of most.
+    # Trimming empties each column with at most `trim` values: most, if vectors are very sparse.
     may_stay = np.bincount(indices)[indices] > trim
     groups, sizes = _sort_by_group(indices[may_stay], values[may_stay])
     # The smallest of a group are dropped only if the column has few zeros, which lie below them.

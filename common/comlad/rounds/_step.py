@@ -68,6 +68,7 @@ def take_step(
         new, step_state = step(old, rounded, state.round, state.step_state)
         new = new.astype(dtype, copy=False)
     norm = _distance(old, new)
+    # A finite norm implies a finite model.
     unchecked = [*step_state.values()] if isfinite(norm) else [new, *step_state.values()]
     if not all(map(_is_finite, unchecked)):
         raise ConfigError("the new model or the step's state would not be finite")

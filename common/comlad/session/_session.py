@@ -253,6 +253,7 @@ class Session:
         draw = None if auditor is None else auditor.draw(opened.plan.round, rng)
         measured = opened.measures_replies or (draw is not None and draw.needs_distances)
         patch: Patch = patched
+        # A model whose round is not yet recorded is still being evaluated.
         if in_place and self._recorded is self.state and _may_step_in_place(self._prepared):
             self._undo = UndoLog()
             patch = self._undo.patch
@@ -371,7 +372,7 @@ class Session:
         return summary
 
     def _recorded_state(self) -> ServerState:
-        """The state after the last recorded round, also if the next one has stepped in place."""
+        """Restore `_recorded` if the next round has stepped in place, and return it."""
         state, undo = self._recorded, self._undo
         if undo is not None:
             sent = state.sent and replace(state.sent, model=undo.restored(state.sent.model))
