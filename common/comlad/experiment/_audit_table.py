@@ -73,6 +73,16 @@ class Audit:
         right = f"must be at most {participants}, the replies of a round"
         require((self.per_round or 1) <= participants, "[audit] per_round", self.per_round, right)
 
+    def expected_count(self, rounds: int, participants: int) -> float:
+        """The mean number of audits in a run in which none fails, with `alert` and `closing`."""
+        assert self.per_round is not None  # resolved
+        alert = min(self.alert or 0, rounds)
+        count = self.per_round * rounds + max(1 - self.per_round, 0) * alert
+        for left in range(min(self.closing, rounds)):
+            drawn = max(self.per_round, 1) if rounds - 1 - left < alert else self.per_round
+            count += (participants - drawn) / (self.closing if left else 1)
+        return count
+
     def resolved(self, estimator: Estimator, rounding: float) -> "Audit":
         """The table with its defaults; raises ConfigError if the `rounding_bound` is too wide."""
         if rounding > MAX_TOLERANCE:

@@ -79,16 +79,15 @@ def _audit_warnings(prepared: Prepared) -> list[str]:
         )
     if (optimizer := experiment.local.optimizer) is not None:
         vectors = len(optimizer.moment_names) + learns_from_messages(experiment.estimator)
-        state, count = (
-            vectors * prepared.width * prepared.dtype.itemsize,
-            experiment.audit.per_round,
-        )
-        replies = experiment.devices.participants * prepared.max_payload_bytes
-        if count and count * state > replies:
+        state = vectors * prepared.width * prepared.dtype.itemsize
+        rounds, participants = experiment.rounds, experiment.devices.participants
+        count = experiment.audit.expected_count(rounds, participants)
+        if count * state > (replies := rounds * participants * prepared.max_payload_bytes):
             warnings.append(
-                f"[audit] per_round = {count}: an audited device sends its state of {state:,} "
-                f"bytes, on average {count * state / replies:.3g} times the bytes of all replies; "
-                "on slow links it must be smaller, or a robust rule take the place of audits"
+                f"[audit]: an audited device sends its state of {state:,} bytes, and about "
+                f"{count:.0f} audits are {count * state / replies:.3g} times the bytes of all "
+                "replies; on slow links per_round, alert and closing must be smaller, or a robust "
+                "rule take the place of audits"
             )
     elif (bound := rounding_bound(prepared.objective, prepared.batch)) > _WIDE_TOLERANCE:
         warnings.append(

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples import config_error, first_plan, payloads_for, small, tables, with_estimator
+from samples import config_error, first_plan, fresh_rng, payloads_for, small, tables, with_estimator
 
 from comlad.errors import MessageError
 from comlad.estimators import ESTIMATORS
@@ -239,3 +239,18 @@ class TestTheTable:
     )
     def test_refuses(self, changes: dict[str, Any], error: str) -> None:
         assert error in config_error(tables(audit={}) | changes)
+
+
+@pytest.mark.parametrize(
+    "table", [{"per_round": 0.1, "alert": 20}, {"per_round": 2, "closing": 3}, {"closing": 50}]
+)
+def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
+    prepared = audited("rounds=28", audit=table)
+    auditor, rng = Simulation(prepared).session.auditor, fresh_rng()
+    assert auditor is not None
+    assert prepared.experiment.audit is not None
+
+    drawn = [auditor.draw(round % 28, rng).devices(range(5), {}) for round in range(28 * 200)]
+
+    expected = prepared.experiment.audit.expected_count(28, 5)
+    assert sum(map(len, drawn)) / 200 == pytest.approx(expected, abs=0.5)
