@@ -204,16 +204,19 @@ def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
     """
     n, half = len(rows), (len(rows) + 1) // 2
 
-    def products(columns: slice) -> NDArray[np.float64]:
-        block, gram = rows.block(columns, np.float64), np.empty((n, n))
-        if rest := -block.shape[1] % _PANEL:
-            block = np.pad(block, [(0, 0), (0, rest)])
-        panels = block.reshape(n, -1, _PANEL).swapaxes(0, 1)
+    def of_panels(panels: NDArray[np.floating]) -> NDArray[np.float64]:
+        gram = np.empty((n, n))
         # For a matrix and its own transpose numpy calls a slower routine. The halves have one
         # shape, so that neither is rounded differently, which would decide ties.
         for part in slice(half), slice(n - half, n):
             gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
         return gram
+
+    def products(columns: slice) -> NDArray[np.float64]:
+        block = rows.block(columns, np.float64)
+        whole = block.shape[1] // _PANEL * _PANEL
+        gram = of_panels(block[:, :whole].reshape(n, -1, _PANEL).swapaxes(0, 1))
+        return gram if whole == block.shape[1] else gram + of_panels(block[None, :, whole:])
 
     gram = sum_over_blocks(products, rows, _width(rows) // _PANEL * _PANEL)
     return np.where(np.tri(n, dtype=bool), gram, gram.T)
