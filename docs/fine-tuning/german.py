@@ -1,4 +1,4 @@
-"""Write a German manual in six parts, and a pretrained model with the manual's tokens only."""
+"""Write a German manual in six and in ten parts, and a pretrained model with its tokens only."""
 
 import gzip
 from pathlib import Path
@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 # Of Debian's package debian-reference-de.
 MANUAL = "/usr/share/debian-reference/debian-reference.de.txt.gz"
 MODEL = "EleutherAI/pythia-14m"
-DEVICES, LENGTH, HELD_OUT = 6, 64, np.s_[::20]
+LENGTH, HELD_OUT = 64, np.s_[::20]
 
 
 def main(out: Path) -> None:
@@ -26,8 +26,9 @@ def main(out: Path) -> None:
 
     sequences = new_ids[: len(ids) - len(ids) % LENGTH].reshape(-1, LENGTH)
     np.savez(out / "held-out.npz", input_ids=sequences[HELD_OUT])
-    for device, part in enumerate(np.array_split(np.delete(sequences, HELD_OUT, 0), DEVICES)):
-        np.savez(out / f"device-{device}.npz", input_ids=part)
+    for name, devices in ("device", 6), ("tenth", 10):
+        for device, part in enumerate(np.array_split(np.delete(sequences, HELD_OUT, 0), devices)):
+            np.savez(out / f"{name}-{device}.npz", input_ids=part)
 
 
 def prose() -> str:

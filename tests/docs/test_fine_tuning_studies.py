@@ -9,9 +9,10 @@ from comlad.experiment import read_experiment
 from comlad_deploy.study import Changes
 
 STUDIES = Path(__file__).parents[2] / "docs" / "fine-tuning"
+SHOWN = ["text", "images", "text-ten", "text-long", "scratch"]
 
 
-@pytest.mark.parametrize("name", ["text", "text-rates", "images", "images-rates"])
+@pytest.mark.parametrize("name", [*SHOWN, "text-rates", "images-rates", "scratch-rates"])
 def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
     study = Changes([]).read(STUDIES / f"{name}.toml")
 
@@ -21,7 +22,7 @@ def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
     assert len(rows) == len(experiments) * len(study.seeds)
 
 
-@pytest.mark.parametrize("name", ["text", "images"])
+@pytest.mark.parametrize("name", SHOWN)
 def test_shows_the_first_table_of_a_study(name: str) -> None:
     table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / name / f"{name}.md").read_text("utf-8"))
 
