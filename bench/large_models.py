@@ -3,11 +3,10 @@
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
 import psutil
 import tomli_w
 
@@ -60,8 +59,9 @@ def measure(quick: bool) -> Topic:
     rows: list[Sequence[Cell]] = []
     for label, devices, dimension, more, time_goal, memory_goal in _CASES[: 1 if quick else None]:
         repeat = 1 if quick or rows else 5
-        runs = np.array([_compare(devices, dimension, more) for _ in range(repeat)])
-        (seconds, time), (peak, memory) = np.median(runs[:, :2], axis=0), runs[:, 2:].max(axis=0)
+        runs = [_compare(devices, dimension, more) for _ in range(repeat)]
+        numbers = [*zip(*runs, strict=True)]
+        (seconds, time), (peak, memory) = map(median, numbers[:2]), map(max, numbers[2:])
         goals = goal(time, time_goal), goal(memory, memory_goal)
         rows.append((label, dimension, seconds, time, goals[0], peak, memory, goals[1]))
     columns = ("", "Q", "seconds per round", "time", "goal", "server's peak, MB", "memory", "goal")
