@@ -68,7 +68,7 @@ def by_columns(
     def fill(columns: slice) -> None:
         out[..., columns] = function(vectors[:, columns])
 
-    for _ in _map(fill, blocks, vectors.size):
+    for _ in _map(fill, blocks, vectors):
         pass
     return out
 
@@ -80,7 +80,7 @@ def sum_over_blocks(
     if vectors.shape[1] <= width:
         return function(slice(width))
     blocks = [slice(start, start + width) for start in range(0, vectors.shape[1], width)]
-    return reduce(iadd, _map(function, blocks, vectors.size))
+    return reduce(iadd, _map(function, blocks, vectors))
 
 
 def weighted_sum(
@@ -90,9 +90,11 @@ def weighted_sum(
     return by_columns(lambda block: weights @ block.astype(np.float64, copy=False), vectors)
 
 
-def _map(function: Callable[[slice], _Result], blocks: list[slice], size: int) -> Iterator[_Result]:
-    """The results in the order of the blocks; `size` is that of the whole matrix."""
-    workers = min(available_cores(), len(blocks)) if size >= _LARGE else 1
+def _map(
+    function: Callable[[slice], _Result], blocks: list[slice], vectors: Matrix
+) -> Iterator[_Result]:
+    """The results in the order of the blocks of a matrix."""
+    workers = min(available_cores(), len(blocks)) if vectors.size >= _LARGE else 1
     if workers <= 1:
         yield from map(function, blocks)
         return
@@ -102,7 +104,8 @@ def _map(function: Callable[[slice], _Result], blocks: list[slice], size: int) -
         with np.errstate(**errors):
             return [*map(function, batch)]
 
-    length = min(math.ceil(len(blocks) / workers), _BATCH)
+    # With many rows, results of n × n numbers would pile up.
+    length = min(math.ceil(len(blocks) / workers), _BATCH) if len(vectors) <= _FEW else 1
     batches = [blocks[start : start + length] for start in range(0, len(blocks), length)]
     for results in _pool(workers).map(work, batches):
         yield from results
