@@ -257,7 +257,8 @@ def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
                 axes.set_xscale("logit", nonpositive="clip")
                 low, high = axes.get_xlim()
                 is_long = high * (1 - low) > 200 * low * (1 - high)
-                axes.xaxis.set_major_locator(FixedLocator(_ACCURACY_TICKS[:: 1 + is_long]))
+                ticks = [tick for tick in _ACCURACY_TICKS[:: 1 + is_long] if low <= tick <= high]
+                axes.xaxis.set_major_locator(FixedLocator(ticks) if ticks[1:] else MaxNLocator(4))
                 axes.xaxis.set_major_formatter(PercentFormatter(1))
                 axes.xaxis.set_minor_locator(NullLocator())
             elif min(row[column].values.min() for row in cells.table.values()) > 0:

@@ -95,3 +95,15 @@ def test_a_curve_keeps_its_end_if_seeds_differ_by_a_byte(tmp_path: Path) -> None
     figure = _plots.draw_curves(None, results, "loss", None)
 
     assert np.asarray(figure.axes[1].lines[0].get_ydata())[-1] == pytest.approx(1, abs=0.01)
+
+
+def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
+    accuracies = count(0.7, 0.002)
+    study = study_of(tmp_path, f'{AXES}\n[table]\nvalue = "accuracy"')
+    results = made_up(study, lambda *_: result(loss=[9, 1], accuracy=[0.1, next(accuracies)]))
+
+    figure = _plots.draw_points(None, Cells(results, study.tables[0]))
+
+    for axes in figure.axes:
+        low, high = axes.get_xlim()
+        assert sum(low <= tick <= high for tick in axes.get_xticks()) >= 2
