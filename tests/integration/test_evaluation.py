@@ -57,12 +57,12 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
 ) -> None:
     close_round, changed, closed, evaluations = Session.close_round, Condition(), 0, 0
 
-    def observed(*arguments: Any) -> ClosedRound:
+    def observed(*arguments: Any, **options: Any) -> ClosedRound:
         nonlocal closed
         with changed:
             closed += 1
             changed.notify()
-        return close_round(*arguments)
+        return close_round(*arguments, **options)
 
     def evaluate(model: NDArray[np.float64]) -> Mapping[str, float]:
         nonlocal evaluations

@@ -20,7 +20,8 @@ from comlad.session import ClosedRound, Session
 def record(model: float = 0.5) -> RoundRecord:
     """The record of a round that leads to a model with this value in each coordinate."""
     session, state = Session(small()), ServerState(1, np.full(6, model))
-    return session.record(ClosedRound(session.open_round(), state, Outcome()))
+    outcome = Outcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
+    return session.record(ClosedRound(session.open_round(), state, outcome))
 
 
 class TestRoundRecord:
