@@ -69,7 +69,10 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def results(directory: Path, namespace: str = "comlad") -> dict[str, Any]:
     """Wait until all Jobs are complete; the summary of the run."""
-    run(f"rm -rf out\n{RESULTS.replace('-n comlad', f'-n {namespace}')}", directory)
+    # After a failure the cluster is gone, and with it the reason.
+    show = "kubectl -n comlad logs --tail 8 comlad-server-0 >&2; kubectl -n comlad get pods,pvc"
+    script = f"trap 'set +e; {show}' ERR\nrm -rf out\n{RESULTS}"
+    run(script.replace("-n comlad", f"-n {namespace}"), directory)
     return summary_in(directory / "out")
 
 
