@@ -168,12 +168,13 @@ def _few_changed(
     prepared: Prepared, before: _Model, model: _Model, changed: _Indices | None
 ) -> _Indices | None:
     """The coordinates that a step has changed; None unless to send only these is shorter."""
-    count = int(np.count_nonzero(model != before)) if changed is None else len(changed)
+    found = model != before if changed is None else changed  # a mask, or indices
+    count = int(np.count_nonzero(found)) if changed is None else len(found)
     size = prepared.experiment.downlink.quantizer.max_bytes
     is_shorter = size(count) + max_index_bytes(len(model), count) < size(len(model))
     if not (count and is_shorter):
         return None
-    return np.flatnonzero(model != before) if changed is None else changed
+    return np.flatnonzero(found) if changed is None else changed
 
 
 def _bytes_of(model: _Model) -> memoryview:

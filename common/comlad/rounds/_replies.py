@@ -7,7 +7,6 @@ can read them so.
 
 import zlib
 from collections.abc import Iterable
-from math import isfinite
 from typing import Any
 
 import numpy as np
@@ -22,6 +21,7 @@ from comlad.memory import release, reserve, spooled
 from comlad.rounds._plan import RoundPlan, compressors_for
 from comlad.rounds._quorum import ReplyCount, quorum_shortfall
 from comlad.rounds._sparse_rule import SparseVector
+from comlad.rounds._step import is_finite
 
 # From so many coordinates on, a matrix costs more time and memory than it saves.
 _LONG = 2**18
@@ -205,9 +205,8 @@ def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
     """Raise MessageError unless all values are finite in the type of the rule's vectors."""
     for start in range(0, len(values), 4 * _LONG):
         part = values[start : start + 4 * _LONG].astype(dtype, copy=False)
-        # A sum of squares is finite only if all numbers are; but it may overflow.
-        if not isfinite(np.vdot(part, part)) and not (finite := np.isfinite(part)).all():
-            where = start + int(finite.argmin())
+        if not is_finite(part):
+            where = start + int(np.isfinite(part).argmin())
             in_type = f" in {dtype}" if np.isfinite(values[where]) else ""
             raise MessageError(f"{values[where]} as value {where}: must be finite{in_type}")
         release(values)

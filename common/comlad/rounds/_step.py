@@ -70,14 +70,15 @@ def take_step(
     norm = _distance(old, new)
     # A finite norm implies a finite model.
     unchecked = [*step_state.values()] if isfinite(norm) else [new, *step_state.values()]
-    if not all(map(_is_finite, unchecked)):
+    if not all(map(is_finite, unchecked)):
         raise ConfigError("the new model or the step's state would not be finite")
     if columns is None:
         return Stepped(new, step_state, norm, None)
     return Stepped(patch(state.model, columns, new), step_state, norm, columns[new != old])
 
 
-def _is_finite(array: NDArray[np.float64]) -> bool:
+def is_finite(array: _Vector) -> bool:
+    """Check that all numbers are finite."""
     # A sum of squares is finite only if all numbers are; but it may overflow.
     return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
 
