@@ -108,7 +108,7 @@ class UndoLog:
     ) -> NDArray[Any]:
         """The vector itself with other values at some indices.
 
-        A read-only one, as from `patched`, is passed on to that: its second block exists already.
+        A read-only vector is copied by `patched`, which has made it and has a block for the copy.
         """
         if not vector.flags.writeable:
             return patched(vector, indices, values)

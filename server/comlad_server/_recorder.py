@@ -145,7 +145,7 @@ class CheckpointWriter:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a thread reads a snapshot."""
+        """True while a checkpoint is being written."""
         return self._writing is not None and not self._writing.done()
 
     def write_if_due(self, session: Session, *, at_the_end: bool = False) -> None:

@@ -113,7 +113,7 @@ class Stream:
 
     @property
     def is_sending_round(self) -> bool:
-        """Whether messages are still to be made of a round's model."""
+        """True while a round is queued or partly sent, and so reads its model."""
         return self._next is not None or self._current is not None
 
     @property

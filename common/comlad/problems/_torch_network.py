@@ -276,7 +276,7 @@ def _device(name: str) -> Any:
 
 
 def _aligned(shape: tuple[int, ...]) -> Any:
-    """Like `torch.empty`, but in numpy's huge pages, which the system provides 5 times as fast."""
+    """Like `torch.empty`, but in numpy's memory, whose huge pages cause few page faults."""
     length = math.prod(shape)
     memory = np.empty(length + _ALIGNED // 4, np.float32)
     start = -memory.ctypes.data % _ALIGNED // 4
