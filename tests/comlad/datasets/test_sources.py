@@ -88,6 +88,8 @@ class TestIdxDirectory:
             (b"\0\0\x08\x03" + b"\xff" * 12, "has 16 bytes, not as many as its header says"),
             (gzip.compress(idx(IMAGES))[:-9], "cannot be read (Compressed file ended before"),
         ],
+        # The default ids would hold gzip's time stamp, and so differ between pytest's workers.
+        ids=["empty", "another type", "short header", "cut off", "huge header", "archive cut off"],
     )
     def test_names_a_malformed_file(self, tmp_path: Path, content: bytes, message: str) -> None:
         write_set(tmp_path)
