@@ -45,6 +45,7 @@ def with_vector(case: Case, vector: Any) -> Case:
 
 
 @on_x86
+@pytest.mark.timeout(600)  # the long one takes two minutes of two idle cores
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
     [(13, 10, 10**3), pytest.param(90, 1, 10**5, marks=pytest.mark.long)],
