@@ -44,8 +44,10 @@ def run(script: str, directory: Path) -> str:
         "comlad kubernetes", "comlad kubernetes --image comlad:test --namespace comlad"
     )
     script = re.sub(r"(-n|namespace) (comlad|sites)\b", rf"\1 \2-test-{os.getpid()}", script)
+    # The scheduler may take five minutes to return to a pod whose volume was not yet bound.
+    script = script.replace("--timeout=1h", "--timeout=7m")
     done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", script.replace("--timeout=1h", "--timeout=5m")],
+        ["bash", "-euo", "pipefail", "-c", script],
         cwd=directory,
         env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         capture_output=True,
@@ -70,8 +72,9 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def results(directory: Path, namespace: str = "comlad") -> dict[str, Any]:
     """Wait until all Jobs are complete; the summary of the run."""
     # After a failure the cluster is gone, and with it the reason.
-    show = "kubectl -n comlad logs --tail 8 comlad-server-0 >&2; kubectl -n comlad get pods,pvc"
-    script = f"trap 'set +e; {show}' ERR\nrm -rf out\n{RESULTS}"
+    logs = "kubectl -n comlad logs --tail 2 --prefix -l app.kubernetes.io/name=comlad >&2"
+    state = "kubectl -n comlad events --types Warning | tail; kubectl -n comlad get pods,pvc"
+    script = f"trap 'set +e; {logs}; {state}' ERR\nrm -rf out\n{RESULTS}"
     run(script.replace("-n comlad", f"-n {namespace}"), directory)
     return summary_in(directory / "out")
 
