@@ -74,7 +74,7 @@ def results(directory: Path, namespace: str = "comlad") -> dict[str, Any]:
     # After a failure the cluster is gone, and with it the reason.
     logs = "kubectl -n comlad logs --tail 2 --prefix -l app.kubernetes.io/name=comlad >&2"
     state = "kubectl -n comlad events --types Warning | tail; kubectl -n comlad get pods,pvc"
-    script = f"trap 'set +e; {logs}; {state}' ERR\nrm -rf out\n{RESULTS}"
+    script = f"trap 'set +e; {logs}; {state}; exit 1' ERR\nrm -rf out\n{RESULTS}"
     run(script.replace("-n comlad", f"-n {namespace}"), directory)
     return summary_in(directory / "out")
 
