@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 from bench.byzfl import Training, load_byzfl
 from comlad.datasets import Arrays
 from comlad.experiment import read_experiment
-from comlad_deploy.study import RunOptions, complete_study, read_study
-from comlad_deploy.study.shipped import study_file
-from comlad_deploy.tables import Table
+from comlad_lab.study import RunOptions, complete_study, read_study
+from comlad_lab.study.shipped import study_file
+from comlad_lab.tables import Table
 
 
 def main() -> None:

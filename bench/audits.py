@@ -16,7 +16,7 @@ from numpy.random import Generator
 from bench.page import Cell, Topic
 from comlad.audit import Draw, expected_rounds
 from comlad.experiment import Audit, prepare, read_experiment
-from comlad_deploy.run import Engine, run_prepared
+from comlad_lab.run import Engine, run_prepared
 
 __all__ = ["measure", "rounds_until_all_are_out"]
 

@@ -37,7 +37,7 @@ from bench.numpy_lad import (
     trimmed_mean,
 )
 from bench.settings import BYZANTINE, DEVICES, LEARNING_RATE, LOAD, TRIM
-from comlad.allocator import keep_freed_memory, share_freed_memory
+from comlad.process.allocator import keep_freed_memory, share_freed_memory
 
 __all__ = ["ComLad", "Gradients", "Seconds", "Traffic", "rounds_per_second", "seconds_of_round"]
 

@@ -18,8 +18,8 @@ from bench.loops import Gradients, seconds_of_round
 from bench.page import Topic, goal
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_deploy.inprocess import run_inprocess
 from comlad_deploy.processes import run_processes
+from comlad_lab.inprocess import run_inprocess
 from comlad_server.result_files import Results
 
 __all__ = ["measure"]

@@ -19,8 +19,8 @@ from comlad.datasets import Data
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import Torch
 from comlad_deploy.processes import device_command, server_command
-from comlad_deploy.run import run_prepared
-from comlad_deploy.split import split_data
+from comlad_lab.run import run_prepared
+from comlad_lab.split import split_data
 from comlad_server.result_files import write_experiment_file
 
 __all__ = ["measure"]

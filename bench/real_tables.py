@@ -16,7 +16,7 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from comlad_deploy.cli import main as comlad
+from comlad_lab.cli import main as comlad
 
 LOGISTIC, SOFTMAX, RIDGE = "logistic-regression", "softmax-regression", "ridge-regression"
 SEEDS, HONEST, MAX_GAP = 5, 5, 0.03

@@ -21,12 +21,11 @@ from threadpoolctl import threadpool_limits
 
 import comlad
 from comlad.audit import Case, Verdict, Verifier
-from comlad.devices import describe_build
+from comlad.engine import describe_build, initial_state
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, DiLoCo
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import rounding_bound
-from comlad.rounds import initial_state
 from comlad.session import Simulation
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_unlike_host"]

@@ -48,7 +48,7 @@ def write_experiment_file(directory: Path, tables: dict[str, Any]) -> Path:
 
 def comlad(*arguments: object) -> list[str]:
     """The command line of comlad; -P: like the installed program it does not import from here."""
-    return [sys.executable, "-P", "-m", "comlad_deploy.cli", *map(str, arguments)]
+    return [sys.executable, "-P", "-m", "comlad_lab.cli", *map(str, arguments)]
 
 
 def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout, suppress
 from functools import cache
 
-import comlad_deploy.cli
 import comlad_device.byzantine
 import comlad_device.cli
+import comlad_lab.cli
 import comlad_server.cli
 
 PROGRAMS: dict[str, Callable[[list[str]], None]] = {
-    "comlad": comlad_deploy.cli.main,
+    "comlad": comlad_lab.cli.main,
     "comlad-server": comlad_server.cli.main,
     "comlad-device": comlad_device.cli.main,
     "comlad-byzantine": comlad_device.byzantine.main,

@@ -26,9 +26,9 @@ from samples import first_plan, payloads_for, permutation_of, rejections_of, sma
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression import ValueType
+from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Downlink, Prepared
-from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.session import simulate
 from comlad.v1 import training_pb2 as pb

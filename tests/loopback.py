@@ -18,7 +18,7 @@ from cluster import PATIENCE_S, summary_in
 from uvloop import new_event_loop
 
 from comlad.config import Identity, read_keys
-from comlad.devices import Secrets
+from comlad.engine import Secrets
 from comlad.errors import RoundError
 from comlad.experiment import (
     Command,

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 from cluster import summary_in, write_experiment_file
 
-from comlad_deploy.cli import main as comlad
+from comlad_lab.cli import main as comlad
 
 __all__ = ["experiment_on", "patients", "run_on"]
 

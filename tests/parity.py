@@ -8,7 +8,7 @@ from loopback import run_on_loopback
 
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import read_attendance
-from comlad_deploy.inprocess import run_inprocess
+from comlad_lab.inprocess import run_inprocess
 from comlad_server.result_files import Results
 
 __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]

@@ -12,10 +12,9 @@ from samples import dense
 
 from comlad.config import with_assignments
 from comlad.datasets import Data
-from comlad.devices import DeviceStates, device_messages, honest_group
+from comlad.engine import Assignment, DeviceStates, LastAccepted, device_messages, honest_group
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Objective
-from comlad.rounds import Assignment, LastAccepted
 
 RECORDS, FEATURES = 40, 16
 # The best test of a release with µ = 1, at 5 % false alarms.

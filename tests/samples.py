@@ -13,19 +13,20 @@ from numpy.typing import NDArray
 from comlad.aggregation import Context
 from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
-from comlad.devices import device_messages, local_group
-from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, DiLoCo
-from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.rounds import (
+from comlad.engine import (
     Outcome,
     Replies,
     RoundPlan,
     ServerState,
     close_round,
+    device_messages,
     initial_state,
+    local_group,
     plan_round,
 )
+from comlad.errors import ConfigError
+from comlad.estimators import ESTIMATORS, DiLoCo
+from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox

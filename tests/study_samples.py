@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from comlad_deploy.study import Results, RunResult, Study, read_study
-from comlad_deploy.study._workers import Submit, compute
+from comlad_lab.study import Results, RunResult, Study, read_study
+from comlad_lab.study._workers import Submit, compute
 
 __all__ = ["AXES", "EXPERIMENT", "GATE", "made_up", "result", "study_of", "thread", "written"]
 

@@ -6,7 +6,7 @@
     update = comlad.aggregate([*honest, *byzantine], "krum", f=4)
 
 The packages below this one are pure functions of configuration, state and messages: no socket,
-clock, thread or global randomness. `comlad.experiment` reads what is to be run, `comlad.rounds`
+clock, thread or global randomness. `comlad.experiment` reads what is to be run, `comlad.engine`
 runs a round of it, `comlad.wire` turns its values into bytes and distrusts the bytes of others. The
 parts of an experiment are in `problems`, `coding`, `estimators`, `compression`, `attacks`,
 `aggregation` and `steps`.
@@ -28,19 +28,19 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-# Imported when first used, so that a device loads none of them. `comlad_deploy` is the one
+# Imported when first used, so that a device loads none of them. `comlad_lab` is the one
 # exception to the layers.
 _SOURCES = {
     "aggregate": "comlad.aggregation",
     "attack": "comlad.attacks",
-    **dict.fromkeys(("FinishedRun", "FinishedStudy", "run", "study"), "comlad_deploy.api"),
+    **dict.fromkeys(("FinishedRun", "FinishedStudy", "run", "study"), "comlad_lab.api"),
 }
 
 if TYPE_CHECKING:
     from comlad import errors, results
     from comlad.aggregation import aggregate
     from comlad.attacks import attack
-    from comlad_deploy.api import FinishedRun, FinishedStudy, run, study
+    from comlad_lab.api import FinishedRun, FinishedStudy, run, study
 else:
 
     def __getattr__(name: str) -> object:

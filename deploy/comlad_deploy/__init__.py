@@ -1,1 +1,1 @@
-"""Puts a cluster somewhere and looks at what came of it; the `comlad` command."""
+"""Deploy a cluster: Docker Compose, Kubernetes, certificates and local processes."""

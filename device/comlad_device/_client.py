@@ -11,13 +11,13 @@ import grpc
 import grpc.aio
 from threadpoolctl import threadpool_limits
 
-from comlad.allocator import keep_freed_memory
 from comlad.attacks import Attack
 from comlad.audit import CommittedStates, StateRequest
 from comlad.config import write_ids
 from comlad.datasets import open_columns
-from comlad.devices import (
+from comlad.engine import (
     Arithmetic,
+    Assignment,
     DeviceGroup,
     DeviceStates,
     Secrets,
@@ -26,9 +26,9 @@ from comlad.devices import (
 )
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import needs_commitments
-from comlad.grpc_settings import KEEPALIVE_S
 from comlad.problems import Arrays
-from comlad.rounds import Assignment
+from comlad.process.allocator import keep_freed_memory
+from comlad.process.grpc_settings import KEEPALIVE_S
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     ModelCopy,

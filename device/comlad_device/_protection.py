@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from comlad.config import error_context
 from comlad.datasets import is_on_devices
-from comlad.devices import DeviceGroup
+from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import NO_REPORTS, SIMULATED, check_delta
 from comlad.privacy import noisy_gradients

@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
+from comlad.engine import Assignment
 from comlad.problems import Arrays
-from comlad.rounds import Assignment
 from comlad.wire import Welcome, encode_report
 
 

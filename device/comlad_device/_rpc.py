@@ -8,10 +8,9 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from comlad.devices import DeviceGroup
+from comlad.engine import Assignment, DeviceGroup
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
-from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Welcome, decode_estimator_state, estimator_state_bound
 from comlad_device._diagnosis import is_error_page

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.devices import DeviceState, DeviceStates, StateHistory
+from comlad.engine import DeviceState, DeviceStates, StateHistory
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from comlad.attacks import ATTACKS, Attack, UsesHonestVectors
 from comlad.config import error_context, load_parts, with_assignments
-from comlad.devices import Secrets
+from comlad.engine import Secrets
 from comlad.errors import ConfigError
 from comlad.experiment import Command, read_experiment_file
 from comlad_device.cli import device_parser, honest_client, run_program

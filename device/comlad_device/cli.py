@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
 
-from comlad.allocator import return_freed_memory, skip_collection_at_exit
 from comlad.config import (
     DEVICE_ID,
     Identity,
@@ -22,9 +21,10 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
-from comlad.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
-from comlad.logs import add_log_options, report_error, start_logging
-from comlad.signals import exit_in_time, handle_signals
+from comlad.process.allocator import return_freed_memory, skip_collection_at_exit
+from comlad.process.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
+from comlad.process.logs import add_log_options, report_error, start_logging
+from comlad.process.signals import exit_in_time, handle_signals
 from comlad_device._certificate import warn_before_expiry
 
 if TYPE_CHECKING:

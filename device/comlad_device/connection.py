@@ -21,7 +21,7 @@ import grpc.aio
 
 from comlad.config import SERVER_NAME, Keys, read_keys
 from comlad.errors import ConfigError
-from comlad.grpc_settings import KEEPALIVE_S
+from comlad.process.grpc_settings import KEEPALIVE_S
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
 from comlad_device._proxy import proxy_for
 

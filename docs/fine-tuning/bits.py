@@ -1,6 +1,6 @@
 """The size of the server's messages, for the tables of the studies."""
 
-from comlad_deploy.study import RunResult
+from comlad_lab.study import RunResult
 
 
 def downlink_bits(run: RunResult) -> float:

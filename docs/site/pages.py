@@ -16,16 +16,16 @@ from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout, suppress
 from pathlib import Path, PurePosixPath
 
-import comlad_deploy.cli
 import comlad_device.byzantine
 import comlad_device.cli
+import comlad_lab.cli
 import comlad_server.cli
 
 ROOT = Path(__file__).parents[2]
 SITE = ROOT / "docs/site"
 
 PROGRAMS: dict[str, Callable[[list[str]], None]] = {
-    "comlad": comlad_deploy.cli.main,
+    "comlad": comlad_lab.cli.main,
     "comlad-server": comlad_server.cli.main,
     "comlad-device": comlad_device.cli.main,
     "comlad-byzantine": comlad_device.byzantine.main,
@@ -105,7 +105,7 @@ def write_reference(directory: Path) -> None:
     for package in re.findall(r"reference/(\w+)\.md", (SITE / "zensical.toml").read_text("utf-8")):
         text = f"# comlad.{package}\n\n::: comlad.{package}\n"
         if package == "comlad":
-            text = "# comlad\n\n::: comlad_deploy.api\n"
+            text = "# comlad\n\n::: comlad_lab.api\n"
         (directory / f"{package}.md").write_text(text, "utf-8")
 
 

@@ -46,7 +46,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from comlad.rounds import Replies
+from comlad.engine import Replies
 
 logger = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 
 from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
-from comlad.devices import Arithmetic, ArithmeticProbe
+from comlad.engine import Arithmetic, ArithmeticProbe
 from comlad.experiment import Prepared
 from comlad.runs import printable
 from comlad_server._events import Event

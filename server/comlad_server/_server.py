@@ -15,9 +15,9 @@ import grpc.aio
 from comlad.config import check_address, require
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.grpc_settings import KEEPALIVE_S, check_keepalive
+from comlad.process.grpc_settings import KEEPALIVE_S, check_keepalive
+from comlad.process.signals import exit_in_time, handle_signals
 from comlad.runs import check_steps
-from comlad.signals import exit_in_time, handle_signals
 from comlad_server._events import Observer, event_printer
 from comlad_server._late_devices import LateDevices
 from comlad_server._link import LinkCounter

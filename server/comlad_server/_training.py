@@ -2,7 +2,7 @@
 
 `Session.open_round` makes an `OpenRound`: the plan with the model, its `Broadcast`, an `Inbox` and
 empty `Replies`. `Connections` sends the broadcast, and fills the replies through the inbox.
-`Session.close_round` passes them to `close_round` in `comlad.rounds`, which applies the rule.
+`Session.close_round` passes them to `close_round` in `comlad.engine`, which applies the rule.
 """
 
 import asyncio
@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 from comlad.datasets import open_columns
+from comlad.engine import ReplyCount, first_samples, quorum_shortfall
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.prediction import describe_model
-from comlad.rounds import ReplyCount, first_samples, quorum_shortfall
 from comlad.runs import privacy_promise
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._audits import Audits, secret_generator

@@ -10,7 +10,7 @@ import resource
 
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.grpc_settings import MIN_KEEPALIVE_S
+from comlad.process.grpc_settings import MIN_KEEPALIVE_S
 from comlad.wire import transport_bound
 
 logger = logging.getLogger(__name__)

@@ -24,11 +24,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.audit import Case, RoundAudit, SentReply, Verdict
-from comlad.devices import describe_build
+from comlad.engine import Assignment, LastAccepted, describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.rng import device_key
-from comlad.rounds import Assignment, LastAccepted
 from comlad.runs import Finding, reading
 from comlad_server.checkpoints import sync_directory
 

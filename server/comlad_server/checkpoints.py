@@ -17,9 +17,9 @@ from comlad.datasets import open_columns
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, python_files, with_earlier_scales
 from comlad.problems import Data
+from comlad.process.signals import POSTPONE_EXIT
 from comlad.runs import ByteCount
 from comlad.session import Snapshot, fixed_settings
-from comlad.signals import POSTPONE_EXIT
 from comlad_server._checkpoint_files import (
     checkpoint_path,
     drop_sent_model,

@@ -10,7 +10,6 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
 
-from comlad.allocator import keep_freed_memory, share_freed_memory, skip_collection_at_exit
 from comlad.config import add_change_options
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, RoundError, describe_exception
@@ -23,9 +22,10 @@ from comlad.experiment import (
     read_experiment_file,
     run_warnings,
 )
-from comlad.grpc_settings import add_keepalive_option, configure_grpc
-from comlad.logs import add_log_options, report_error, start_logging
-from comlad.memory import spool_to
+from comlad.process.allocator import keep_freed_memory, share_freed_memory, skip_collection_at_exit
+from comlad.process.grpc_settings import add_keepalive_option, configure_grpc
+from comlad.process.logs import add_log_options, report_error, start_logging
+from comlad.process.memory import spool_to
 
 __all__ = ["main"]
 

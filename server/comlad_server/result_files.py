@@ -18,7 +18,7 @@ import numpy as np
 import tomli_w
 from numpy.typing import NDArray
 
-from comlad.devices import describe_build
+from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays, Objective, Pretrained

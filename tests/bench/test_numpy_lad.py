@@ -9,8 +9,8 @@ from bench.numpy_lad import decode_sparse, load_data, train
 from bench.settings import DEVICES, experiment
 
 from comlad.compression import Payload
+from comlad.engine import Assignment
 from comlad.experiment import prepare, read_experiment
-from comlad.rounds import Assignment
 from comlad.session import simulate
 
 

@@ -11,9 +11,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from comlad.config import SERVER, WATCHER, Identity, read_keys
 from comlad.errors import ConfigError
-from comlad_deploy.cli import main
 from comlad_deploy.keys import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
+from comlad_lab.cli import main
 from comlad_server.certificates import check_keys
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

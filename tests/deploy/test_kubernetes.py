@@ -21,8 +21,8 @@ from command_lines import commands_in, unknown_options
 from comlad.errors import ConfigError
 from comlad.experiment import byzantine_devices, prepare, read_experiment_file
 from comlad.session import simulate
-from comlad_deploy.cli import main
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
+from comlad_lab.cli import main
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kubernetes.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)

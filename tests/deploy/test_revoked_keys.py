@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from comlad.errors import ConfigError
-from comlad_deploy.cli import main
 from comlad_deploy.keys import list_revoked_keys, make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
+from comlad_lab.cli import main
 from comlad_server.certificates import read_revocation_list
 
 

@@ -13,10 +13,10 @@ from loopback import loopback_server
 from stranger import Stranger
 
 from comlad_deploy.keys import make_keys
-from comlad_deploy.view.watch import WatchError, watch
 from comlad_device import connection
 from comlad_device._client import Client
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError
+from comlad_lab.view.watch import WatchError, watch
 
 
 @pytest.mark.parametrize(

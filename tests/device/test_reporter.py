@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.rounds import Assignment
+from comlad.engine import Assignment
 from comlad.runs import ClaimedMetrics
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import decode_welcome, encode_dataset, encode_report, encode_welcome, parse_report

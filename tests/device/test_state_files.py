@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 from samples import exchanging, first_plan
 
-from comlad.devices import device_messages, local_group
+from comlad.engine import LastAccepted, device_messages, local_group
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment
-from comlad.rounds import LastAccepted
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
 

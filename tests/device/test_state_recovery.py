@@ -13,16 +13,19 @@ from reply_samples import messages_to, reply_to
 from samples import small
 
 from comlad.attacks import Attack, Replay
-from comlad.devices import DeviceGroup, DeviceState, device_messages, local_group
-from comlad.estimators import StateVectors, fingerprint
-from comlad.rounds import (
+from comlad.engine import (
     Assignment,
+    DeviceGroup,
+    DeviceState,
     LastAccepted,
     RoundPlan,
     ServerState,
+    device_messages,
     initial_state,
+    local_group,
     plan_round,
 )
+from comlad.estimators import StateVectors, fingerprint
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     Broadcast,

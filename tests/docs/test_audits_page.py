@@ -9,7 +9,7 @@ from document_text import code_blocks, files_in
 
 from comlad.config import write_fields
 from comlad.experiment import Audit
-from comlad_deploy.cli import main
+from comlad_lab.cli import main
 
 PAGE = (Path(__file__).parents[2] / "docs" / "audits.md").read_text("utf-8")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from comlad.experiment import read_experiment
-from comlad_deploy.study import Changes
+from comlad_lab.study import Changes
 
 STUDIES = Path(__file__).parents[2] / "docs" / "fine-tuning"
 SHOWN = ["text", "images", "text-ten", "text-long", "scratch"]

@@ -9,7 +9,7 @@ import pytest
 from document_text import code_blocks, files_in
 
 from comlad.aggregation import Aggregation
-from comlad_deploy.cli import main
+from comlad_lab.cli import main
 
 PAGE = (Path(__file__).parents[2] / "docs" / "weights.md").read_text("utf-8")
 

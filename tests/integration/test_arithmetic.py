@@ -15,13 +15,13 @@ from audit_trials import WITHOUT_AVX
 from cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
 from loopback import LoopbackServer, loopback_server
 
-from comlad.devices import Arithmetic, ArithmeticProbe
+from comlad.engine import Arithmetic, ArithmeticProbe
 from comlad.experiment import prepare, read_experiment, with_device_data
 from comlad.runs import RunReader
 from comlad.session import simulate
 from comlad.wire import Welcome
-from comlad_deploy.cli import main
-from comlad_deploy.text import describe_outcome
+from comlad_lab.cli import main
+from comlad_lab.text import describe_outcome
 
 NINE: dict[str, Any] = {
     "name": "nine",

@@ -27,9 +27,9 @@ from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
 from comlad.wire import encode_ready
 from comlad_deploy.keys import make_keys
-from comlad_deploy.verify import verify
-from comlad_deploy.view._status_text import status_line
 from comlad_device.connection import ServerRefusedError
+from comlad_lab.verify import verify
+from comlad_lab.view._status_text import status_line
 from comlad_server._audits import Audits
 
 pytestmark = pytest.mark.integration

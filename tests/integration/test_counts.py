@@ -20,8 +20,8 @@ from comlad.results import load
 from comlad.runs import FAULTS
 from comlad.session import Session
 from comlad.v1.training_pb2 import TrainRequest
-from comlad_deploy.cli import main as comlad
-from comlad_deploy.view.track import track_run
+from comlad_lab.cli import main as comlad
+from comlad_lab.view.track import track_run
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +59,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
     report = printed("report", server.out)
     views = (server.out / "page.html").read_text().partition('id="views">')[2].partition("<")[0]
     statuses = watched, live_page, json.loads(views)[0]["status"]
-    with patch("comlad_deploy.view.track.open_tracker") as tracker:
+    with patch("comlad_lab.view.track.open_tracker") as tracker:
         track_run(server.out, "mlflow", lambda _: True)
     logged = [call.args[1] for call in tracker().log.call_args_list]
     for kind, counts in EXPECTED.items():

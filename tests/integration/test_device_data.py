@@ -22,7 +22,7 @@ from parity import compare_engines
 from recording import recorded
 
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
-from comlad_deploy.cli import main as comlad
+from comlad_lab.cli import main as comlad
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from loopback import loopback_server
 from parity import run_simulated
 
 from comlad.experiment import prepare, read_experiment
-from comlad_deploy.cli import main
+from comlad_lab.cli import main
 
 pytestmark = pytest.mark.integration
 

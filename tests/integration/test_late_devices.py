@@ -11,7 +11,7 @@ from loopback import LoopbackServer, loopback_server
 from stranger import Stranger
 
 from comlad.errors import RoundError
-from comlad_deploy.cli import main
+from comlad_lab.cli import main
 
 pytestmark = pytest.mark.integration
 

@@ -15,10 +15,10 @@ from cluster import PATIENCE_S, read_rounds, wait_until
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_deploy.inprocess import run_inprocess
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.networks import shaped_network
 from comlad_deploy.processes import process_count, run_processes
+from comlad_lab.inprocess import run_inprocess
 from comlad_server.result_files import Results
 
 try:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from page_hosts import complete, follow, make_hosts
 
 from comlad.experiment import prepare, read_experiment, with_device_data
-from comlad_deploy.split import split_data
+from comlad_lab.split import split_data
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from cluster import DIGITS, PATIENCE_S, SMALL, read_rounds
 from parity import assert_same_run, compare_engines, run_simulated
 
 from comlad.experiment import Prepared, prepare, read_experiment, read_experiment_file
-from comlad_deploy.run import run_prepared
+from comlad_lab.run import run_prepared
 
 pytestmark = pytest.mark.integration
 

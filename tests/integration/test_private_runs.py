@@ -32,8 +32,8 @@ from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
 from comlad.wire import encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
-from comlad_deploy.view.report import report
 from comlad_device.connection import ServerRefusedError
+from comlad_lab.view.report import report
 from comlad_server._sent_rounds import SentRounds
 from comlad_server.result_files import Results
 

@@ -21,9 +21,9 @@ from cluster import (
     write_experiment_file,
 )
 
-from comlad_deploy.cli import main as deploy
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
+from comlad_lab.cli import main as deploy
 from comlad_server.cli import main as server
 
 pytestmark = pytest.mark.integration
@@ -369,7 +369,7 @@ def test_a_device_process_imports_no_large_packages() -> None:
     packages = {name.partition(".")[0] for name in loaded}
     assert not packages & {
         *("matplotlib", "rich", "sklearn", "scipy", "pandas", "click", "typer", "torch"),
-        *("comlad_server", "comlad_deploy", "psutil", "tomli_w"),
+        *("comlad_server", "comlad_deploy", "comlad_lab", "psutil", "tomli_w"),
         *("cryptography", "prometheus_client", "pythonjsonlogger"),
     }
 

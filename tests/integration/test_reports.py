@@ -22,7 +22,7 @@ from loopback import LoopbackServer, loopback_server
 from stranger import Stranger, join, request
 
 from comlad.experiment import prepare, read_experiment
-from comlad_deploy.cli import main as comlad
+from comlad_lab.cli import main as comlad
 
 pytestmark = pytest.mark.integration
 

@@ -28,7 +28,7 @@ from loopback import loopback_server
 from comlad.config import write_ids
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
 from comlad_deploy.processes import ProcessError
-from comlad_deploy.run import CheckpointOptions, Engine, run_prepared
+from comlad_lab.run import CheckpointOptions, Engine, run_prepared
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ from loopback import LoopbackServer, loopback_server
 from stranger import open_channel
 
 from comlad_deploy.keys import make_keys, revoke_keys
-from comlad_deploy.view.watch import WatchError, watch
 from comlad_device.connection import ServerRefusedError
+from comlad_lab.view.watch import WatchError, watch
 
 pytestmark = pytest.mark.integration
 

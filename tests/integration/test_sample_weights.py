@@ -12,9 +12,9 @@ from parity import compare_engines, run_simulated
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
 from comlad.runs import read_attendance
 from comlad.wire import encode_ready
-from comlad_deploy.inprocess import run_inprocess
 from comlad_device import _client
 from comlad_device.connection import ServerRefusedError
+from comlad_lab.inprocess import run_inprocess
 from comlad_server.result_files import Results
 
 pytestmark = pytest.mark.integration

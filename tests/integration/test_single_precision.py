@@ -13,12 +13,11 @@ from parity import compare_engines
 from samples import close_with
 
 from comlad.attacks import ATTACKS
-from comlad.devices import device_messages, local_group
+from comlad.engine import device_messages, initial_state, local_group, plan_round
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._softmax_regression import SoftmaxObjective
-from comlad.rounds import initial_state, plan_round
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from comlad.errors import MessageError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad.wire import encode_ready, parse_ready
-from comlad_deploy.cli import main as comlad
+from comlad_lab.cli import main as comlad
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from document_text import code_blocks, files_in
 from parity import run_simulated
 
 from comlad.experiment import prepare, read_experiment_file
-from comlad_deploy.study import read_study
+from comlad_lab.study import read_study
 
 pytestmark = pytest.mark.integration
 

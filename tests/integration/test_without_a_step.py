@@ -10,7 +10,7 @@ from cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
 import comlad
 from comlad.errors import RoundError
 from comlad.runs import made_no_step
-from comlad_deploy.cli import main
+from comlad_lab.cli import main
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.problems import Data
 from comlad.session import Session
-from comlad_deploy.inprocess import run_inprocess
+from comlad_lab.inprocess import run_inprocess
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.result_files import Results
 

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.devices import Arithmetic, ArithmeticProbe
+from comlad.engine import Arithmetic, ArithmeticProbe
 from comlad_server._fingerprints import Fingerprints
 
 

@@ -33,6 +33,7 @@ from comlad.aggregation._protocol import (
 )
 from comlad.aggregation._rows import Rows
 from comlad.aggregation._smea import SMEA
+from comlad.aggregation._tensors import to_array, to_type_of
 from comlad.aggregation._trimmed_mean import TrimmedMean
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT,
@@ -41,7 +42,7 @@ from comlad.aggregation._weighting import (
     is_sample_count,
     tolerated_count,
 )
-from comlad.registry import Registry
+from comlad.config import Registry
 
 __all__ = [
     "AGGREGATORS",
@@ -86,6 +87,8 @@ __all__ = [
     "check_tolerance",
     "is_sample_count",
     "squared_distances_to",
+    "to_array",
+    "to_type_of",
     "tolerated_count",
 ]
 

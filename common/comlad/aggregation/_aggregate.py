@@ -11,6 +11,7 @@ from numpy.typing import ArrayLike
 
 from comlad.aggregation._aggregation import Aggregation, finite_rows
 from comlad.aggregation._protocol import Aggregator, Context
+from comlad.aggregation._tensors import to_array, to_type_of
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT,
     Weighting,
@@ -19,7 +20,6 @@ from comlad.aggregation._weighting import (
     tolerated_count,
 )
 from comlad.config import require
-from comlad.tensors import to_array, to_type_of
 
 
 def aggregate(

@@ -34,9 +34,8 @@ from comlad.aggregation._protocol import (
 from comlad.aggregation._rows import Rows
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._trimmed_mean import TrimmedMean
-from comlad.config import error_context, invalid, require
+from comlad.config import error_context, has_shortcut, invalid, require
 from comlad.errors import ConfigError
-from comlad.registry import has_shortcut
 
 # The parts that can read `Rows`. Those of plug-ins, also subclasses, expect an array.
 _BLOCK_RULES = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._rows import Matrix, Rows
-from comlad.cores import available_cores
+from comlad.process.cores import available_cores
 
 # Numbers in a block, and columns in one of few rows.
 BLOCK, WIDE = 2**17, 2**13

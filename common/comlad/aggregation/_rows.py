@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.memory import release
+from comlad.process.memory import release
 
 # After so many columns, the pages that were read of vectors in files are given back.
 _RELEASED = 2**20

@@ -33,7 +33,7 @@ from comlad.attacks._reversed import (
 )
 from comlad.attacks._shift import Shift
 from comlad.attacks._wrong_data import LabelFlip, PartialCorruption, WrongTask
-from comlad.registry import Registry
+from comlad.config import Registry
 
 __all__ = [
     "ATTACKS",

@@ -15,12 +15,11 @@ from comlad.audit._commitments import EMPTY_DIGEST, AuditedReplies, SentReply, s
 from comlad.audit._comparison import Vector
 from comlad.audit._draw import Draw
 from comlad.audit._verifier import Case, Verdict, Verifier
-from comlad.devices import array_digest
+from comlad.engine import RoundPlan, ServerState, array_digest
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors
 from comlad.experiment import Prepared
 from comlad.rng import Purpose, Stream, device_generator, restart, run_generator
-from comlad.rounds import RoundPlan, ServerState
 from comlad.runs import AuditRecord, Finding
 
 

@@ -12,11 +12,18 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from comlad.compression import Buffer, Payload
-from comlad.devices import NO_STATE, DeviceGroup, DeviceStates, array_digest
+from comlad.engine import (
+    NO_STATE,
+    DeviceGroup,
+    DeviceStates,
+    Replies,
+    RoundPlan,
+    ServerState,
+    array_digest,
+)
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
 from comlad.experiment import COMMITMENT_BYTES, Prepared
-from comlad.rounds import Replies, RoundPlan, ServerState
 
 EMPTY_DIGEST = sha256().digest()
 # Those before and after two replies: the audit of a round ends before the next round closes.

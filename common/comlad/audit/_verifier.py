@@ -23,13 +23,20 @@ from numpy.random import Generator
 from comlad.audit._commitments import SentReply, private_state, state_digest
 from comlad.audit._comparison import Vector, could_give, dense, is_built_in
 from comlad.compression import Compressor, Draws, Payload, mask_for
-from comlad.devices import DeviceGroup, device_gradient, honest_group
+from comlad.engine import (
+    Assignment,
+    DeviceGroup,
+    ServerState,
+    compressors_for,
+    device_gradient,
+    honest_group,
+    plan_round,
+)
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, LAST_MODEL, StateVectors
 from comlad.experiment import MAX_TOLERANCE, Prepared
 from comlad.problems import rounding_bound
 from comlad.rng import Stream, run_generator
-from comlad.rounds import Assignment, ServerState, compressors_for, plan_round
 
 # The third test moves parameters by so many units of the last place, far more than hosts differ, in
 # so many directions and their opposites; and allows a multiple of the largest effect.

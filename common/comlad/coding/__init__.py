@@ -10,7 +10,7 @@ from comlad.coding._protocol import (
     ReceivedVectors,
     coded_dtype,
 )
-from comlad.registry import Registry
+from comlad.config import Registry
 
 __all__ = [
     "CODINGS",

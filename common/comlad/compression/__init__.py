@@ -28,7 +28,7 @@ from comlad.compression._stochastic_quantization import StochasticQuantization
 from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK
 from comlad.compression._turns import Turns
-from comlad.registry import Registry
+from comlad.config import Registry
 
 __all__ = [
     "COMPRESSORS",

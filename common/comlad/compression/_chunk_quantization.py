@@ -12,7 +12,7 @@ from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
 from comlad.compression._protocol import Draws, Preserved
 from comlad.config import require
 from comlad.errors import MessageError
-from comlad.memory import recycled
+from comlad.process.memory import recycled
 
 _Floats = NDArray[np.float32]
 _Bytes = NDArray[np.uint8]

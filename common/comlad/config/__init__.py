@@ -32,6 +32,7 @@ from comlad.config._part_files import (
     referenced_files,
     without_directories,
 )
+from comlad.config._registry import Registry, has_shortcut, replaces_only
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
@@ -43,9 +44,11 @@ __all__ = [
     "WATCHER",
     "Identity",
     "Keys",
+    "Registry",
     "add_change_options",
     "check_address",
     "error_context",
+    "has_shortcut",
     "invalid",
     "is_loopback",
     "is_reference",
@@ -62,6 +65,7 @@ __all__ = [
     "read_toml",
     "reference_of",
     "referenced_files",
+    "replaces_only",
     "require",
     "split_address",
     "unknown",

@@ -1,5 +1,6 @@
 """Gradient estimators: what a device compresses, and how the server reconstructs its gradient."""
 
+from comlad.config import Registry
 from comlad.estimators._base import (
     ESTIMATE,
     aggregates_messages,
@@ -28,7 +29,6 @@ from comlad.estimators._protocol import (
     is_stateful,
     keeps_device_state,
 )
-from comlad.registry import Registry
 
 __all__ = [
     "ESTIMATE",

@@ -3,13 +3,12 @@
 import numpy as np
 
 from comlad.compression import chain_stages
-from comlad.config import error_context
+from comlad.config import error_context, replaces_only
 from comlad.datasets import SampleData, is_on_devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Estimator, LocalGradient, ServerContext, is_stateful
 from comlad.experiment._experiment import Experiment
 from comlad.problems import Objective
-from comlad.registry import replaces_only
 
 
 def check_own_parts(experiment: Experiment, objective: Objective) -> None:

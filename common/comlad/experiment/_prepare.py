@@ -30,7 +30,7 @@ from comlad.compression import (
     matches_its_bytes,
     preserved_structure,
 )
-from comlad.config import error_context, require
+from comlad.config import error_context, has_shortcut, require
 from comlad.datasets import (
     SampleData,
     describe_data,
@@ -63,7 +63,6 @@ from comlad.problems import (
     ScaledObjective,
     rounding_bound,
 )
-from comlad.registry import has_shortcut
 from comlad.rng import Stream, run_generator
 from comlad.steps import DependsOnRounds, Sgd, Step
 

@@ -12,14 +12,13 @@ from typing import Literal, cast
 import numpy as np
 
 from comlad.coding import CODINGS, Coding, Cyclic
-from comlad.config import invalid, require, write_fields
+from comlad.config import invalid, replaces_only, require, write_fields
 from comlad.datasets import is_on_devices, listed, open_columns
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment._devices import Local
 from comlad.privacy import MAX_EPSILON, MIN_DELTA, SimulatedMechanism, mu_of
 from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
-from comlad.registry import replaces_only
 
 Mode = Literal["protected", "simulated"]
 

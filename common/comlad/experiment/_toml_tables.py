@@ -12,6 +12,7 @@ from comlad.attacks import ATTACKS, Attack
 from comlad.coding import CODINGS
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 from comlad.config import (
+    Registry,
     error_context,
     invalid,
     load_parts,
@@ -34,7 +35,6 @@ from comlad.experiment._exchange import Exchange, with_exchange
 from comlad.experiment._experiment import Command, Experiment
 from comlad.experiment._privacy_table import Privacy
 from comlad.problems import PROBLEMS, Pretrained
-from comlad.registry import Registry
 from comlad.steps import STEPS
 
 T = TypeVar("T")

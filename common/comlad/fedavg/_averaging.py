@@ -18,10 +18,10 @@ from comlad.aggregation import (
     tolerated_count,
 )
 from comlad.config import require
+from comlad.engine import largest_workable
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg._averages import Metrics, common_metrics, trimmed_averages
 from comlad.fedavg._model import GlobalModel, Trained
-from comlad.rounds import largest_workable
 
 
 class RobustAveraging:

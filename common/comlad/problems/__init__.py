@@ -1,5 +1,6 @@
 """Problems: the loss F(x) = f_1(x) + … + f_N(x), with one f_k for each subset D_k of the data."""
 
+from comlad.config import Registry
 from comlad.datasets import Arrays, Data
 from comlad.problems._language_model import LanguageModel
 from comlad.problems._least_squares import LeastSquares
@@ -24,7 +25,6 @@ from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
 from comlad.problems._torch import NeuralNetwork, Torch
-from comlad.registry import Registry
 
 __all__ = [
     "PROBLEMS",

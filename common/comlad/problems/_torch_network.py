@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from comlad.allocator import MAX_KEPT_BYTES
 from comlad.config import invalid, loaded_function, require
 from comlad.errors import ConfigError
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._torch import EXTRA_MODULES, NeuralNetwork
+from comlad.process.allocator import MAX_KEPT_BYTES
 
 logger = logging.getLogger(__name__)
 

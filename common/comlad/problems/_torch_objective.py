@@ -21,7 +21,6 @@ from numpy.random import Generator, SeedSequence
 from numpy.typing import NDArray
 
 from comlad.config import invalid, is_reference, loaded_function
-from comlad.cores import available_cores
 from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import check_samples, subset_scales
@@ -38,6 +37,7 @@ from comlad.problems._torch_network import (
     use_threads,
 )
 from comlad.problems._transformers import savable_part, save_whole
+from comlad.process.cores import available_cores
 
 T = TypeVar("T")
 P = TypeVar("P", bound=NeuralNetwork)

@@ -8,11 +8,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.coding import DecodableCoding
+from comlad.engine import ServerState
 from comlad.errors import RoundError
 from comlad.estimators import can_recover_fully, is_stateful
 from comlad.experiment import Experiment, Prepared, byzantine_devices, write_experiment
 from comlad.privacy import epsilon_of
-from comlad.rounds import ServerState
 from comlad.runs._bytes import overhead
 from comlad.runs._metrics import Metrics, metrics_to_json
 from comlad.runs._model_quality import diagnose

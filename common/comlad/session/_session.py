@@ -19,12 +19,8 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.audit import AuditedReplies, Auditor, RoundAudit
-from comlad.devices import DeviceStates
-from comlad.estimators import StateVectors, can_recover_fully
-from comlad.experiment import Prepared, draw_participants
-from comlad.memory import Patch, UndoLog, patched
-from comlad.problems import PROBLEMS
-from comlad.rounds import (
+from comlad.engine import (
+    DeviceStates,
     Outcome,
     Replies,
     RoundPlan,
@@ -35,6 +31,10 @@ from comlad.rounds import (
     plan_round,
     weight_shortfall,
 )
+from comlad.estimators import StateVectors, can_recover_fully
+from comlad.experiment import Prepared, draw_participants
+from comlad.problems import PROBLEMS
+from comlad.process.memory import Patch, UndoLog, patched
 from comlad.runs import (
     Attendance,
     ByteCount,

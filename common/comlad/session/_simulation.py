@@ -8,8 +8,11 @@ from dataclasses import replace
 
 from comlad.audit import Auditor, CommittedStates
 from comlad.compression import Payload
-from comlad.devices import (
+from comlad.engine import (
+    Assignment,
     DeviceStates,
+    Outcome,
+    ServerState,
     device_messages,
     local_group,
     recover_states,
@@ -17,7 +20,6 @@ from comlad.devices import (
 )
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, process_groups
-from comlad.rounds import Assignment, Outcome, ServerState
 from comlad.runs import Attendance, AuditRecord, Direction, RoundRecord
 from comlad.session._session import ClosedRound, OpenRound, Session
 from comlad.session._snapshot import Snapshot

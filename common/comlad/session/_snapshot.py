@@ -8,11 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.audit import Ledger
-from comlad.devices import DeviceState, DeviceStates
+from comlad.engine import DeviceState, DeviceStates, LastAccepted, SentModel, ServerState
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.experiment import Experiment, Prepared, write_experiment
-from comlad.rounds import LastAccepted, SentModel, ServerState
 from comlad.runs import Totals
 
 Arrays = Mapping[str, NDArray[np.generic]]

@@ -1,6 +1,6 @@
 """Steps: how the server updates the model with the aggregate."""
 
-from comlad.registry import Registry
+from comlad.config import Registry
 from comlad.steps._adam import Adam
 from comlad.steps._base import blocks
 from comlad.steps._optimizers import Optimizer

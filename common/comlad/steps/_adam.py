@@ -6,7 +6,7 @@ from math import sqrt
 import numpy as np
 
 from comlad.config import require
-from comlad.memory import recycled
+from comlad.process.memory import recycled
 from comlad.steps._base import ScheduledStep, blocks
 from comlad.steps._protocol import StepState, Vector
 

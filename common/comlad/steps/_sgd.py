@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from comlad.config import require
-from comlad.memory import recycled
+from comlad.process.memory import recycled
 from comlad.steps._base import ScheduledStep, blocks
 from comlad.steps._protocol import StepState, Vector
 

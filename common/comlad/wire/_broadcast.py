@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.compression import Buffer, encode_indices
+from comlad.engine import MASK_KEY_BYTES, RoundPlan
 from comlad.experiment import Downlink
-from comlad.rounds import MASK_KEY_BYTES, RoundPlan
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import (

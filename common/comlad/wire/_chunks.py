@@ -7,7 +7,7 @@ from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
-from comlad.memory import release, reserve
+from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import split_field
 

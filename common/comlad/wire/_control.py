@@ -8,7 +8,7 @@ from google.protobuf.message import DecodeError
 
 from comlad.config import Identity
 from comlad.datasets import Scales
-from comlad.devices import Arithmetic
+from comlad.engine import Arithmetic
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.v1 import training_pb2 as pb
 

@@ -1,6 +1,6 @@
 """Receive the replies of device processes: parse their messages, and count the bytes.
 
-The bytes of each device's vector go on to `Replies.accept` in `rounds/_replies.py`. A message that
+The bytes of each device's vector go on to `Replies.accept` in `engine/_replies.py`. A message that
 is not accepted gets a Rejection with the reason; none can raise an exception here.
 """
 
@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 
 from comlad.compression import Buffer, Payload
+from comlad.engine import Replies
 from comlad.errors import MessageError, Status, describe_exception
-from comlad.rounds import Replies
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import Chunk, StrayError, Uploads, view_chunk

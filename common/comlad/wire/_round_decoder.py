@@ -9,10 +9,10 @@ from google.protobuf.message import DecodeError
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.compression import decode_indices, mask_scope
+from comlad.engine import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
 from comlad.errors import MessageError
 from comlad.estimators import keeps_device_state
-from comlad.memory import patched
-from comlad.rounds import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
+from comlad.process.memory import patched
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Chunk, Download, view_chunk

@@ -6,8 +6,8 @@ from itertools import count
 from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer, Payload
+from comlad.engine import Assignment, Replies, RoundPlan
 from comlad.experiment import Prepared
-from comlad.rounds import Assignment, Replies, RoundPlan
 from comlad.runs import MessagePart
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_field, split_message

@@ -18,9 +18,9 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import load_announced_parts, read_fields, without_directories
+from comlad.config import Registry, load_announced_parts, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
-from comlad.devices import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
+from comlad.engine import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment import Downlink, Local, Prepared, Privacy
@@ -33,7 +33,6 @@ from comlad.problems import (
     Pretrained,
     Problem,
 )
-from comlad.registry import Registry
 from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest

@@ -9,11 +9,19 @@ from samples import dense, first_plan, fresh_rng, small
 
 from comlad.attacks import LabelFlip, PartialCorruption, WrongTask
 from comlad.compression import Payload
-from comlad.devices import DeviceGroup, DeviceStates, device_messages, local_group
+from comlad.engine import (
+    DeviceGroup,
+    DeviceStates,
+    LastAccepted,
+    ServerState,
+    device_messages,
+    initial_state,
+    local_group,
+    plan_round,
+)
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.problems import Data, Objective, SoftmaxRegression
-from comlad.rounds import LastAccepted, ServerState, initial_state, plan_round
 
 ROWS = np.array([[0.0, 1], [1, 0], [9, 9], [2, 2], [3, 1]])
 

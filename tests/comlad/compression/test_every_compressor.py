@@ -28,8 +28,8 @@ from comlad.compression import (
     mask_scope,
     preserved_structure,
 )
+from comlad.engine import Replies
 from comlad.errors import ConfigError, MessageError
-from comlad.rounds import Replies
 
 Tables = Sequence[dict[str, Any]]
 

@@ -7,7 +7,7 @@ import pytest
 from samples import small
 
 from comlad.compression import Turns
-from comlad.devices import local_group
+from comlad.engine import local_group
 from comlad.rng import keyed_numbers
 from comlad.session import simulate
 
@@ -50,7 +50,7 @@ def test_a_chain_gives_the_same_from_the_kept_coordinates_alone(
     )
     expected = [state.model for state, _ in simulate(prepared)]
 
-    monkeypatch.setattr("comlad.devices._group._LARGE", 1)
+    monkeypatch.setattr("comlad.engine._group._LARGE", 1)
 
     assert local_group(prepared).computes_only_kept == (kind != "top-k")
     assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)

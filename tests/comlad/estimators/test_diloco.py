@@ -10,7 +10,7 @@ from samples import draws, exchanging
 
 from comlad.attacks import ATTACKS
 from comlad.audit._commitments import state_digest
-from comlad.devices._local_steps import OptimizerSteps
+from comlad.engine._local_steps import OptimizerSteps
 from comlad.estimators import TRAINED_ROUNDS
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import Attendance

@@ -12,7 +12,7 @@ from samples import config_error, first_plan, name_of, payloads_for
 from comlad.aggregation import aggregate
 from comlad.coding import Cyclic
 from comlad.config import with_assignments
-from comlad.devices import Secrets
+from comlad.engine import Secrets
 from comlad.experiment import (
     Prepared,
     experiment_warnings,
@@ -21,7 +21,7 @@ from comlad.experiment import (
     read_experiment_file,
 )
 from comlad.session import simulate
-from comlad_deploy.study import read_study
+from comlad_lab.study import read_study
 
 KRUM: dict[str, Any] = {
     "rounds": 60,

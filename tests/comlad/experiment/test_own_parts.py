@@ -12,11 +12,11 @@ from comlad.config import loaded_part
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
 from comlad.session import simulate
-from comlad_deploy.listing import REGISTRIES
+from comlad_lab.listing import REGISTRIES
 
 HEAD = """
 from dataclasses import dataclass
-from comlad_deploy.listing import REGISTRIES
+from comlad_lab.listing import REGISTRIES
 
 @dataclass(frozen=True)
 class Own(REGISTRIES[{family!r}].lookup({kind!r})):

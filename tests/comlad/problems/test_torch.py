@@ -10,7 +10,7 @@ from samples import fresh_rng
 
 from comlad.config import load_parts
 from comlad.datasets import Data, select_subsets
-from comlad.devices._local_steps import with_local_steps
+from comlad.engine._local_steps import with_local_steps
 from comlad.errors import ConfigError
 from comlad.experiment import Local
 from comlad.problems import PROBLEMS

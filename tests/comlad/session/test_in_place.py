@@ -32,8 +32,8 @@ class OwnProblem(Quadratic):
 
 @pytest.fixture(autouse=True)
 def short_vectors_count_as_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.rounds._sparse_rule._WIDTH", 500)
-    monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad.engine._sparse_rule._WIDTH", 500)
+    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
 
 
 def close(prepared: Prepared, session: Session, in_place: bool) -> ClosedRound:

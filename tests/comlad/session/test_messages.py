@@ -8,10 +8,9 @@ import pytest
 from samples import tables
 
 from comlad.attacks import SignFlip
-from comlad.devices import StateHistory, device_messages
+from comlad.engine import Assignment, StateHistory, device_messages
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
-from comlad.rounds import Assignment
 from comlad.runs import Attendance
 from comlad.session import ClosedRound, OpenRound, Session, Simulation
 from comlad.wire import (

@@ -10,10 +10,9 @@ from attack_samples import ATTACKS_TO_TRY, attack_of
 from samples import name_of, small, tables
 
 from comlad.attacks import StatefulAttack
-from comlad.devices import DeviceState
+from comlad.engine import DeviceState, LastAccepted, ServerState
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, read_experiment
-from comlad.rounds import LastAccepted, ServerState
 from comlad.runs import Attendance
 from comlad.session import Session, Simulation, Snapshot, fixed_settings
 

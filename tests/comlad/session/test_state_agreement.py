@@ -10,10 +10,19 @@ import pytest
 from samples import close_with, fresh_rng, name_of, small
 
 from comlad.compression import Payload
-from comlad.devices import DeviceGroup, DeviceStates, StateHistory, device_messages, local_group
+from comlad.engine import (
+    DeviceGroup,
+    DeviceStates,
+    RoundPlan,
+    ServerState,
+    StateHistory,
+    device_messages,
+    initial_state,
+    local_group,
+    plan_round,
+)
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared, draw_participants
-from comlad.rounds import RoundPlan, ServerState, initial_state, plan_round
 from comlad.runs import read_attendance
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse

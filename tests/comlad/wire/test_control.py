@@ -5,8 +5,8 @@ import pytest
 from samples import first_plan, small
 
 from comlad.config import Identity, parse_identity
+from comlad.engine import LastAccepted, Replies
 from comlad.errors import MessageError, Status
-from comlad.rounds import LastAccepted, Replies
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,

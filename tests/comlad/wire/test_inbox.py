@@ -22,10 +22,10 @@ from samples import (
 )
 
 from comlad.compression import Payload
+from comlad.engine import LastAccepted, Replies, RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared, prepare
 from comlad.problems import PROBLEMS
-from comlad.rounds import LastAccepted, Replies, RoundPlan
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound

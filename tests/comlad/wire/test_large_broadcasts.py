@@ -8,9 +8,9 @@ import pytest
 from reply_samples import messages_to, round_to, sample_welcome
 from samples import fresh_rng
 
+from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.experiment import Downlink
-from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, RoundDecoder, parse_response
@@ -199,8 +199,8 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
 
 
 def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.memory._unused", [])
-    monkeypatch.setattr("comlad.memory.MAX_KEPT_BYTES", 2**20)
+    monkeypatch.setattr("comlad.process.memory._unused", [])
+    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 2**20)
     decoder = RoundDecoder(sample_welcome(N, Q, 2))
 
     def address(plan: RoundPlan) -> int:

@@ -8,9 +8,9 @@ import pytest
 from reply_samples import round_to, welcome_to
 from samples import config_error, small, tables
 
+from comlad.engine import Assignment, ServerState, initial_state, plan_round
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.rounds import Assignment, ServerState, initial_state, plan_round
 from comlad.session import Simulation, simulate
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, ModelCopy, RoundDecoder, parse_response

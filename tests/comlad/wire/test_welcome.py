@@ -9,7 +9,7 @@ from samples import dense, first_plan, payloads_for, small
 
 from comlad.attacks import ATTACKS
 from comlad.config import loaded_function
-from comlad.devices import DeviceGroup, Secrets, device_messages, local_group
+from comlad.engine import DeviceGroup, Secrets, device_messages, local_group
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Local, Prepared

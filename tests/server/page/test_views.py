@@ -13,7 +13,7 @@ from run_events import experiment_of
 from run_files import RunFiles
 
 from comlad.experiment import prepare
-from comlad_deploy.run import run_prepared
+from comlad_lab.run import run_prepared
 from comlad_server.page import _views
 from comlad_server.page._views import Views
 

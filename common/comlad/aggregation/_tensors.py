@@ -1,0 +1,52 @@
+"""Convert PyTorch tensors to arrays and back, without importing PyTorch."""
+
+import sys
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.config import invalid
+
+
+def to_array(name: str, values: Any) -> NDArray[np.floating]:
+    """Numbers, a tensor or a list of tensors as an array, which may share their memory.
+
+    It is float32 for float32, and for tensors of shorter floats; else float64.
+
+    Raises:
+        ConfigError: They are no array of numbers; the message has `name`.
+    """
+    try:
+        if _first_tensor(values) is not None:
+            is_list = isinstance(values, list | tuple)
+            values = [*map(_on_host, values)] if is_list else _on_host(values)
+        array = np.asarray(values)
+        return array if array.dtype == np.float32 else np.asarray(array, np.float64)
+    except (TypeError, ValueError) as error:
+        requirement = f"must be an array of numbers ({error})"
+        raise invalid(name, type(values).__name__, requirement) from error
+
+
+def to_type_of(original: object, array: NDArray[Any]) -> Any:
+    """The array as a tensor with the device and float type of `original`, if that has tensors."""
+    if (tensor := _first_tensor(original)) is None:
+        return array
+    dtype = tensor.dtype if tensor.is_floating_point() else None
+    # A copy: a rule may return a row of its input.
+    return sys.modules["torch"].tensor(array, dtype=dtype, device=tensor.device)
+
+
+def _first_tensor(values: object) -> Any:
+    if (torch := sys.modules.get("torch")) is None:
+        return None
+    items = values if isinstance(values, list | tuple) else [values]
+    return next((item for item in items if isinstance(item, torch.Tensor)), None)
+
+
+def _on_host(value: Any) -> Any:
+    if _first_tensor([value]) is None:
+        return value
+    tensor = value.detach().cpu()
+    is_short = tensor.is_floating_point() and tensor.element_size() < 4  # numpy has no bfloat16
+    return (tensor.float() if is_short else tensor).numpy()

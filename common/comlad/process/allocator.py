@@ -1,0 +1,55 @@
+"""Settings of the garbage collector and of glibc's malloc; quick to import."""
+
+import atexit
+import ctypes
+import gc
+from contextlib import suppress
+
+__all__ = [
+    "MAX_KEPT_BYTES",
+    "keep_freed_memory",
+    "return_freed_memory",
+    "share_freed_memory",
+    "skip_collection_at_exit",
+]
+
+# Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
+_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
+
+# The largest block that malloc can keep for later. `comlad.process.memory` keeps larger ones.
+MAX_KEPT_BYTES = 2**25
+
+
+def skip_collection_at_exit() -> None:
+    """Let the program end without a search for reference cycles, which takes 0.1 s or more."""
+    atexit.register(gc.freeze)
+
+
+def keep_freed_memory() -> None:
+    """Keep freed arrays of up to 32 MiB for the next round.
+
+    Otherwise the system provides and clears the memory of every message and vector again: with 13
+    dense vectors of 431,080 float32, that takes two thirds of the server's time in a round.
+    """
+    _set(_MMAP_THRESHOLD, MAX_KEPT_BYTES)
+    _set(_TRIM_THRESHOLD, 2**30)
+    _set(_TOP_PAD, 2**26)
+
+
+def return_freed_memory() -> None:
+    """Give the system the memory that imports have used and freed."""
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def share_freed_memory() -> None:
+    """Let threads that start later use the heaps that there are.
+
+    Otherwise each thread of gRPC keeps buffers of its own: 100 MB with four long replies a round.
+    """
+    _set(_ARENA_MAX, 1)
+
+
+def _set(parameter: int, value: int) -> None:
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).mallopt(parameter, value)

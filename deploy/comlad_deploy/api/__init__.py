@@ -1,6 +1,0 @@
-"""Experiments and studies from Python; import these names from `comlad`."""
-
-from comlad_deploy.api._calls import run, study
-from comlad_deploy.api._finished import FinishedRun, FinishedStudy
-
-__all__ = ["FinishedRun", "FinishedStudy", "run", "study"]

@@ -1,0 +1,1 @@
+"""The comlad command, the Python API, studies and reports."""

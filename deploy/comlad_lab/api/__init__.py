@@ -1,0 +1,6 @@
+"""Experiments and studies from Python; import these names from `comlad`."""
+
+from comlad_lab.api._calls import run, study
+from comlad_lab.api._finished import FinishedRun, FinishedStudy
+
+__all__ = ["FinishedRun", "FinishedStudy", "run", "study"]

@@ -1,0 +1,66 @@
+"""The comlad command."""
+
+import argparse
+import logging
+import sys
+
+import comlad
+from comlad.errors import ComladError, ConfigError, describe_exception
+from comlad.process.allocator import skip_collection_at_exit
+from comlad.process.grpc_settings import configure_grpc
+from comlad.process.signals import exit_in_time
+from comlad_lab.commands import COMMANDS
+
+__all__ = ["main"]
+
+logger = logging.getLogger(__name__)
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the command; exits with 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
+    options = _parser().parse_args(arguments)
+    logging.basicConfig(level=options.log_level.upper(), format="comlad: %(message)s")
+    configure_grpc()
+    skip_collection_at_exit()
+    try:
+        with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
+            options.run(options)
+    except ComladError as error:
+        logger.debug("failed", exc_info=True)
+        print(f"comlad: {error}", file=sys.stderr)
+        sys.exit(2 if isinstance(error, ConfigError) else getattr(error, "status", 1))
+    except KeyboardInterrupt:
+        print("comlad: interrupted; the results so far are kept", file=sys.stderr)
+        sys.exit(130)
+    except BrokenPipeError:  # for instance piped into head
+        sys.stderr.close()
+        sys.exit(1)
+    except OSError as error:  # a disk that is full, for instance
+        print(f"comlad: {error}", file=sys.stderr)
+        sys.exit(1)
+    except Exception as error:  # for instance of a problem from another package
+        logger.debug("failed", exc_info=True)
+        print(f"comlad: {describe_exception(error)}", file=sys.stderr)
+        sys.exit(1)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="comlad",
+        description="Compressed, coded, Byzantine-robust distributed training over gRPC.",
+    )
+    parser.add_argument("--version", action="version", version=f"comlad {comlad.__version__}")
+    parser.add_argument(
+        "--log-level",
+        default="warning",
+        choices=["debug", "info", "warning", "error"],
+        help="lowest level of log messages; debug adds tracebacks (default: %(default)s)",
+    )
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    for add_command in COMMANDS:
+        add_command(commands.add_parser)
+    return parser
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""The class histogram of the devices, which shows how heterogeneous their data is."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.errors import ConfigError
+from comlad.experiment import Prepared, byzantine_devices
+
+if TYPE_CHECKING:  # matplotlib is part of the extra `lab`
+    from comlad_lab.figures import StyledFigure
+
+__all__ = ["ClassCounts", "count_classes", "draw_histograms"]
+
+_MOST_IN_LEGEND = 20
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ClassCounts:
+    """The training samples of each subset by class.
+
+    Args:
+        counts: Shape (N, K).
+        classes: The K labels.
+        is_by_device: Whether device i has subset i, and no other, in every round.
+        byzantine: The subsets that only a Byzantine device has.
+    """
+
+    counts: NDArray[np.intp]
+    classes: tuple[str, ...]
+    is_by_device: bool
+    byzantine: frozenset[int]
+
+
+def count_classes(prepared: Prepared) -> ClassCounts | None:
+    """Count the training samples; None if they have no classes."""
+    experiment, train = prepared.experiment, prepared.all_data.train
+    if not {"labels", "sizes"} <= train.keys() or train["labels"].ndim != 1:
+        return None
+    classes, codes = np.unique(train["labels"], return_inverse=True)
+    if classes.dtype.kind not in "iu" and classes.tolist() != [-1, 1]:
+        return None
+    sizes = train["sizes"].astype(np.intp)
+    counts = np.zeros((len(sizes), len(classes)), np.intp)
+    np.add.at(counts, (np.repeat(np.arange(len(sizes)), sizes), codes), 1)
+    by_device = experiment.keeps_subsets
+    is_known = by_device and not experiment.devices.redraw
+    byzantine = byzantine_devices(experiment.devices, experiment.seed) if is_known else ()
+    names = prepared.data.encoding and prepared.data.encoding.classes
+    # Logistic regression has −1 for the first class.
+    labels = tuple(names[max(code, 0)] if names else str(code) for code in map(int, classes))
+    return ClassCounts(counts, labels, by_device, frozenset(byzantine))
+
+
+def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
+    """Draw a bar for each device, divided by class, in a panel for each title.
+
+    Raises:
+        ConfigError: The data of no panel has classes.
+    """
+    from matplotlib import colormaps
+    from matplotlib.patches import Patch
+    from matplotlib.ticker import MaxNLocator
+
+    from comlad_lab.figures import drawing
+
+    if not (shown := {title: data for title, data in panels.items() if data is not None}):
+        raise ConfigError("class histogram: the data must have classes as labels")
+    classes = dict.fromkeys(label for data in shown.values() for label in data.classes)
+    palette = colormaps["tab10" if len(classes) <= 10 else "tab20"]
+    colours = {label: palette(index % palette.N) for index, label in enumerate(classes)}
+    with drawing(path, (6.5, 3.0 * len(shown))) as figure:
+        figure.subplots_adjust(hspace=0.5)
+        for number, (title, data) in enumerate(shown.items(), 1):
+            axes = figure.add_subplot(len(shown), 1, number, ylabel="training samples")
+            below = data.counts.cumsum(axis=1) - data.counts
+            rows, columns = data.counts.nonzero()
+            shades = [
+                (colours[data.classes[column]], 0.3 if row in data.byzantine else 1.0)
+                for row, column in zip(rows, columns, strict=True)
+            ]
+            axes.bar(rows, data.counts[rows, columns], bottom=below[rows, columns], color=shades)
+            axes.set(xlim=(-0.6, len(below) - 0.4), ylim=(0, 1.05 * data.counts.sum(axis=1).max()))
+            axes.xaxis.set_major_locator(MaxNLocator(20, integer=True))
+            axes.grid(axis="x", visible=False)
+            axes.set_title(title, loc="left", fontsize=10, color="#333333")
+            name = "device" if data.is_by_device else "subset (devices share or swap them)"
+            axes.set_xlabel(f"{name} (pale: Byzantine)" if data.byzantine else name)
+        if len(classes) <= _MOST_IN_LEGEND:
+            keys = [Patch(color=colour, label=label) for label, colour in colours.items()]
+            figure.axes[0].legend(
+                handles=keys[::-1], title="class", loc="center left", bbox_to_anchor=(1, 0.5)
+            )
+    return figure

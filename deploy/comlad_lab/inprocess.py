@@ -1,0 +1,117 @@
+"""The in-process engine: simulate an experiment, and write its results and checkpoints."""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from threadpoolctl import threadpool_limits
+
+from comlad.errors import RoundError
+from comlad.experiment import Prepared
+from comlad.prediction import describe_model
+from comlad.process.allocator import keep_freed_memory
+from comlad.runs import Attendance
+from comlad.session import Simulation
+from comlad_server.audit_files import write_audit
+from comlad_server.checkpoints import Checkpoint, Checkpoints
+from comlad_server.result_files import Results, versions
+
+__all__ = ["has_large_device_states", "run_inprocess"]
+
+logger = logging.getLogger(__name__)
+
+_LARGE_STATES_BYTES = 10**8
+
+
+def run_inprocess(
+    prepared: Prepared,
+    results: Results,
+    per_process: int = 1,
+    watch: Callable[[dict[str, Any]], None] = lambda _: None,
+    *,
+    attendance: Sequence[Attendance] | None = None,
+    checkpoints: Checkpoints | None = None,
+    resumed: Checkpoint | None = None,
+    before_round: Callable[[], None] = lambda: None,
+) -> dict[str, Any]:
+    """Run an experiment to its end; returns the contents of summary.json.
+
+    Args:
+        per_process: Number of devices that would share a process; determines the message bytes.
+        watch: Called after every round with its number, and its metrics if the model was evaluated.
+        attendance: The missing and rejected replies of each round; None: every reply is accepted.
+        checkpoints: Writes the checkpoints, if any.
+        resumed: The checkpoint from which the run continues.
+        before_round: Called before every round; an exception that it raises ends the run.
+
+    Raises:
+        ConfigError: The attack is a separate program.
+        RoundError: The run diverged, or a round had too few replies. The results are written.
+    """
+    keep_freed_memory()
+    # The number of BLAS threads changes the last bits of products.
+    with threadpool_limits(1):
+        simulation = Simulation(
+            prepared,
+            per_process=per_process,
+            attendance=attendance,
+            snapshot=None if resumed is None else resumed.snapshot,
+        )
+        session, started = simulation.session, time.perf_counter()
+        seconds_before: float = 0.0 if resumed is None else resumed.totals["seconds"]
+
+        def save_checkpoint(at_the_end: bool = False) -> None:
+            # The run may have ended within a round, or before the round was written.
+            complete = session.is_resumable and simulation.recorded == results.rounds
+            if checkpoints is None or not complete:
+                return
+            if checkpoints.due(results.rounds, at_the_end):
+                seconds = seconds_before + time.perf_counter() - started
+                is_finished = results.rounds == session.rounds
+                drops = is_finished and has_large_device_states(prepared)
+                snapshot = session.snapshot() if drops else simulation.snapshot()
+                try:
+                    results.sync()
+                    checkpoints.save(
+                        Checkpoint(snapshot, results.rounds_bytes(), {"seconds": seconds})
+                    )
+                except OSError as error:
+                    logger.error("no checkpoint after %d rounds: %s", results.rounds, error)
+
+        try:
+            while not session.is_over:
+                before_round()
+                round_started = time.perf_counter()
+                closed = simulation.run_round()
+                seconds = time.perf_counter() - round_started
+                record = simulation.record(closed, seconds)
+                if closed.audit is not None:
+                    for finding in write_audit(results.directory, prepared, closed.audit):
+                        logger.warning("%s", finding.sentence)
+                results.add_round(record)
+                watch({"event": "round", **record.progress()})
+                save_checkpoint()
+        except RoundError as error:
+            session.failure = str(error)
+        except BaseException as error:
+            interrupted = isinstance(error, KeyboardInterrupt)
+            session.failure = "interrupted" if interrupted else f"failed: {error}"
+            raise
+        finally:
+            save_checkpoint(at_the_end=True)
+            seconds = seconds_before + time.perf_counter() - started
+            summary = session.summary("inprocess", seconds, versions())
+            description = describe_model(prepared, session.recorded_model)
+            results.finish(summary, session.recorded_model, prepared.objective, description)
+    if session.failure is not None:
+        raise RoundError(session.failure)
+    return summary
+
+
+def has_large_device_states(prepared: Prepared) -> bool:
+    """Check for optimizer states that are too large to stay with the results of a finished run."""
+    experiment = prepared.experiment
+    vectors = experiment.devices.count * experiment.estimator.state_size.device
+    size = vectors * prepared.width * prepared.dtype.itemsize
+    return experiment.local.optimizer is not None and size > _LARGE_STATES_BYTES

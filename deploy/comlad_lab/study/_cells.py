@@ -1,0 +1,207 @@
+"""The cells of a table of results: means over seeds, their errors, and which are the best."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import product
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.config import is_reference, require
+from comlad_lab.study._grid import Results
+from comlad_lab.study._options import Axis, TableOptions
+from comlad_lab.study._run_result import RunResult, measure
+
+# Of the paired t-test by which two cells differ.
+_SIGNIFICANCE = 0.05
+# With fewer seeds the test cannot tell even accuracies of 0.5 and 0.8 apart.
+TESTED_SEEDS = 5
+ACCURACIES = ("accuracy", "balanced_accuracy")
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """The values of one variant, or of the worst of several, or their mean.
+
+    Args:
+        values: One for each seed; NaN where a run failed.
+        is_best: Whether its mean is the best of its column.
+        is_within_noise: Whether it is not the best, but a test finds no difference from the best.
+        worst: The label of the worst variant; empty if the cell has only one.
+        failure: Why a run failed; None if none did.
+    """
+
+    values: NDArray[np.float64]
+    is_best: bool = False
+    is_within_noise: bool = False
+    worst: str = ""
+    failure: str | None = None
+
+    @property
+    def mean(self) -> float:
+        return float(self.values.mean())
+
+    @property
+    def deviation(self) -> float:
+        """The standard deviation of the seeds; NaN with one seed."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return float(self.values.std(ddof=1)) if len(self.values) > 1 else math.nan
+
+    @property
+    def error(self) -> float:
+        """The standard error of the mean; NaN with one seed."""
+        return self.deviation / math.sqrt(len(self.values))
+
+
+class Cells:
+    """The cells of a table.
+
+    Args:
+        results: The results of the study.
+        options: What the table shows.
+    """
+
+    def __init__(self, results: Results, options: TableOptions) -> None:
+        self.results, self.options = results, options
+        values = options.value or results.default_metric
+        self.values = [values] if isinstance(values, str) else list(values)
+        if len(self.values) > 1 and results.metrics and "accuracy" not in results.metrics:
+            self.values = [value for value in self.values if value != "accuracy"]
+        for value in self.values:
+            if not is_reference(value):
+                results.check_value("[table] value", value)
+        if options.target is not None:
+            known = not results.metrics or self.values[0] in results.metrics
+            require(known, "[table] value", self.values[0], "must be a metric if it has a target")
+        self.at: Axis = options.at or ("rounds" if options.target is None else "bytes")
+        # Where the runs are compared: the most rounds, bytes or seconds that all of them reach.
+        self.limit = min((run.axis(self.at)[-1] for run in results.finished), default=0.0)
+        self.target = self._common() if options.target == "common" else options.target
+        self.rows, self.across = self._axes()
+        self.columns = self.values
+        if self.across is not None:
+            self.columns = list(results.study.axes[self.across])
+        self.table = self._table()
+
+    def _common(self) -> float:
+        """The best value that all runs reach, without those that do not improve."""
+        values = [run.metrics[self.values[0]] for run in self.results.finished]
+        if self._prefers_large(self.values[0]):
+            return min((max(own) for own in values if max(own) > own[0]), default=math.nan)
+        return max((min(own) for own in values if min(own) < own[0]), default=math.nan)
+
+    def value_of(self, column: str) -> str:
+        """The value that a column shows."""
+        return column if self.across is None else self.values[0]
+
+    def error(self, cell: Cell) -> float:
+        """The number after ±."""
+        return cell.deviation if self.options.error == "standard deviation" else cell.error
+
+    def is_bytes(self, column: str) -> bool:
+        """Check that a column shows bytes."""
+        is_target = self.at == "bytes" and self.target is not None
+        return is_target or self.value_of(column) == "uplink_bytes"
+
+    def is_percent(self, value: str) -> bool:
+        """Check that a value is shown in percent."""
+        is_fraction = len(self.values) == 1 or value in ACCURACIES
+        return self.options.percent and is_fraction and self.target is None
+
+    def largest_is_best(self, column: str) -> bool:
+        """Whether the largest number in a column is the best, as of an accuracy."""
+        return self.target is None and self._prefers_large(self.value_of(column))
+
+    def _prefers_large(self, value: str) -> bool:
+        if self.options.best is not None:
+            return self.options.best == "largest"
+        return value in (*ACCURACIES, "r2", "saving")
+
+    def _axes(self) -> tuple[list[str], str | None]:
+        """The axes down the table, and the one across; None if the columns are values."""
+        options = self.options
+        axes = [a for a in self.results.study.axes if a not in (options.worst, options.mean)]
+        across = options.columns
+        if across is None and len(self.values) == 1 and len(axes) > 1:
+            others = [axis for axis in axes if axis != options.rows]
+            across = others[0 if options.rows else 1]
+        return [axis for axis in axes if axis != across], across
+
+    def _table(self) -> Mapping[tuple[str, ...], Mapping[str, Cell]]:
+        """The cells by the labels of their row and the label of their column."""
+        table = {
+            row: {column: self._cell(row, column) for column in self.columns}
+            for row in product(*(self.results.study.axes[axis] for axis in self.rows))
+        }
+        for column in self.columns:
+            self._mark_best(table, column)
+        return table
+
+    def _cell(self, row: tuple[str, ...], column: str) -> Cell:
+        labels = dict(zip(self.rows, row, strict=True))
+        if self.across is not None:
+            labels[self.across] = column
+        axes, worst = list(self.results.study.axes), self.options.worst
+        by_worst: dict[str, list[Cell]] = {}
+        for variant, runs in self.results.runs.items():
+            if any(labels.get(a, x) != x for a, x in zip(axes, variant, strict=True)):
+                continue
+            failure = next((run.failure for run in runs if run.failure), None)
+            values = np.array([self.measure(run, self.value_of(column)) for run in runs])
+            label = "" if worst is None else variant[axes.index(worst)]
+            by_worst.setdefault(label, []).append(Cell(values, failure=failure))
+        cells = [replace(_mean(own), worst=label) for label, own in by_worst.items()]
+        sign = -1 if self.largest_is_best(column) else 1
+        # A variant that failed is the worst.
+        return max(cells, key=lambda cell: _infinite_if_nan(sign * cell.mean))
+
+    def measure(self, run: RunResult, value: str) -> float:
+        """A value of one run, as the table shows it; NaN if the run failed."""
+        options = self.options
+        if run.failure is not None:
+            return math.nan
+        if value not in run.metrics:
+            # Bytes and seconds grow with the rounds, so that they are compared like a metric.
+            grows = value in ("uplink_bytes", "seconds")
+            return run.value(value, self.at, self.limit) if grows else measure(value, run)
+        if self.target is not None:
+            return run.reached(value, self.target, self.at, self._prefers_large(value))
+        if options.last:
+            return float(run.values(value, 1 - options.last).mean())
+        return run.value(value, self.at, self.limit)
+
+    def _mark_best(self, table: dict[tuple[str, ...], dict[str, Cell]], column: str) -> None:
+        means = [row[column].mean for row in table.values()]
+        finished = [row for row in table if math.isfinite(table[row][column].mean)]
+        if not finished or np.allclose(means, means[0], rtol=1e-9, atol=0):  # none is the best
+            return
+        choose = max if self.largest_is_best(column) else min
+        best = table[choose(finished, key=lambda row: table[row][column].mean)][column]
+        for row in finished:
+            cell = table[row][column]
+            if math.isclose(cell.mean, best.mean):
+                table[row][column] = replace(cell, is_best=True)
+            elif len(cell.values) >= TESTED_SEEDS and not differ(cell, best):
+                table[row][column] = replace(cell, is_within_noise=True)
+
+
+def _infinite_if_nan(number: float) -> float:
+    return math.inf if math.isnan(number) else number
+
+
+def _mean(cells: Sequence[Cell]) -> Cell:
+    """The mean of cells, for each seed."""
+    failure = next((cell.failure for cell in cells if cell.failure), None)
+    return Cell(np.mean([cell.values for cell in cells], axis=0), failure=failure)
+
+
+def differ(a: Cell, b: Cell) -> bool:
+    """Test that the means differ by more than noise: a paired t-test over the seeds."""
+    differences = a.values - b.values
+    scale = max(np.abs(a.values).max(), np.abs(b.values).max())
+    if np.ptp(differences) <= 1e-9 * scale:  # there is no noise
+        return not math.isclose(a.mean, b.mean)
+    from scipy.stats import ttest_1samp  # takes half a second
+
+    return bool(ttest_1samp(differences, 0).pvalue < _SIGNIFICANCE)

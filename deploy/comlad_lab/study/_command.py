@@ -1,0 +1,185 @@
+"""`comlad study`: run what is missing of a study, write its results and print its tables."""
+
+import json
+import logging
+import re
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from comlad.config import invalid, require
+from comlad.errors import RoundError
+from comlad_lab.study._file import Engine, Study, Tables, read_study
+from comlad_lab.study._grid import Results, Trial
+from comlad_lab.study._report import Report
+from comlad_lab.study._run_result import RunResult, read_run
+from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._search import with_strongest_attacks
+from comlad_lab.study._tuning import Choices
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What options of the command line change in a study.
+
+    Args:
+        assignments: `table.key=value` strings, which change the experiment.
+        seeds: The number of seeds.
+        engine: "inprocess" or "processes".
+        seed: The only seed, in place of several.
+        pdf: Whether to write the figures as PDF, too.
+    """
+
+    assignments: Sequence[str] = ()
+    seeds: int | None = None
+    engine: Engine | None = None
+    seed: int | None = None
+    pdf: bool = False
+
+    def read(self, path: Path | Tables) -> Study:
+        """Read a study file with the changes."""
+        study = read_study(path, self.assignments)
+        if self.seeds is not None:
+            require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
+            study = replace(study, seeds=tuple(range(self.seeds)))
+        if self.seed is not None:
+            require(0 <= self.seed < 2**63, "--seed", self.seed, "must be from 0 to 2^63 − 1")
+            study = replace(study, seeds=(self.seed,))
+        return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
+
+    def read_checked(self, path: Path | Tables) -> Study:
+        """Read it like `read`; raises ConfigError for an assignment that the axes undo."""
+        study = self.read(path)
+        for assignment in self.assignments:
+            others = [other for other in self.assignments if other != assignment]
+            before = replace(self, assignments=others).read(path)
+            if before.experiment != study.experiment and [*before.variants()] == [
+                *study.variants()
+            ]:
+                raise invalid("--set", assignment, "must be a key that the axes leave as it is")
+        return study
+
+    def command(self, path: Path) -> str:
+        """The command that runs a study file with the changes."""
+        words = [word for assignment in self.assignments for word in ("--set", assignment)]
+        if self.seeds is not None:
+            words += ["--seeds", str(self.seeds)]
+        words += ["--engine", self.engine] if self.engine else []
+        return shlex.join(["comlad", "study", path.name, *words])
+
+
+def run_study(
+    path: Path,
+    changes: Changes,
+    options: RunOptions,
+    *,
+    out: Path | None = None,
+    dry_run: bool = False,
+    as_json: bool = False,
+) -> None:
+    """Run what is missing of a study, write its results and print them.
+
+    Args:
+        path: The study file.
+        changes: What to change in it.
+        options: Where the runs are computed.
+        out: The directory of the results (default: out/ and the study's name).
+        dry_run: List the runs, without running them.
+        as_json: Print the results as JSON, without the values at each evaluation.
+    """
+    study = changes.read_checked(path)
+    out = out or Path("out", study.name)
+    if dry_run:
+        Runner(study if study.tune is None else study.tuning(), out, options).describe()
+        if study.search is not None:
+            print("the runs of search are not listed: each depends on the results before it")
+        return
+    if results := finish_study(study, options, out, as_json, changes.command(path)):
+        for warning in results.warnings():
+            logger.warning("%s", warning)
+
+
+def finish_study(
+    study: Study, options: RunOptions, out: Path, as_json: bool, command: str
+) -> Results | None:
+    """Run what is missing of a study, write and print its results; None if shards are missing."""
+    results = complete_study(study, out, replace(options, hidden=options.hidden or as_json))
+    if results is not None:
+        _finish(Report(results, command), out, as_json)
+        return results
+    print("runs of other shards are missing; the last shard writes the results")
+    if study.tune is not None:
+        print("with tune, start all shards a second time, for the runs with the values chosen")
+    return None
+
+
+def complete_study(study: Study, out: Path, options: RunOptions) -> Results | None:
+    """Run what is missing of a study; None if other shards have not finished theirs."""
+    grid, trials = None, list[Trial]()
+    if study.tune is not None:
+        if (grid := Runner(study.tuning(), out, options).run()) is None:
+            return None
+        study = study.with_choice(Choices(grid).labels())
+    if study.search is not None:
+        study, trials = with_strongest_attacks(study, out, options)
+    results = Runner(study, out, options).run(warn=grid is None)
+    return None if results is None else Results(study, results.runs, grid, trials)
+
+
+def tabulate_runs(
+    directories: Sequence[Path], out: Path | None, as_json: bool = False, pdf: bool = False
+) -> None:
+    """Write and print the table of runs that `comlad run` has left in directories.
+
+    Runs of the same experiment with different seeds are one line. A second run with the same
+    seed, for instance on other data of the devices, is in another line.
+    """
+    out = out or Path("out", "comparison")
+    groups: dict[str, dict[int, RunResult]] = {}
+    names: dict[str, tuple[str, Path]] = {}
+    found_runs = {directory: read_run(directory) for directory in directories}
+    starts = {(each.get("start_from"), each["seed"]) for each, _ in found_runs.values()}
+    seeds_of_start = Counter(start for start, _ in starts)
+    for directory, (experiment, result) in found_runs.items():
+        seed, name = experiment.pop("seed"), experiment["name"]
+        # Each seed may start from a model of its own, such as out/clean-0.
+        if (start := experiment.get("start_from")) and seeds_of_start[start] == 1:
+            experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
+        key = json.dumps(experiment, sort_keys=True)
+        while seed in groups.get(key, {}):
+            key += " again"
+        names.setdefault(key, (name, directory))
+        groups.setdefault(key, {})[seed] = result
+    shared = Counter(name for name, _ in names.values())
+    labels = {key: str(of) if shared[name] > 1 else name for key, (name, of) in names.items()}
+    seeds = {labels[key]: tuple(sorted(runs)) for key, runs in groups.items()}
+    if len(set(seeds.values())) > 1:
+        found = "; ".join(f"{name}: {', '.join(map(str, own))}" for name, own in seeds.items())
+        raise invalid("seeds", found, "must be the same for all experiments")
+    study = Study(
+        name=out.name,
+        experiment={"rounds": experiment["rounds"]},
+        directory=Path(),
+        axes={"experiment": {label: {} for label in labels.values()}},
+        seeds=next(iter(seeds.values())),
+        pdf=pdf,
+    )
+    runs: dict[tuple[str, ...], list[RunResult]] = {
+        (labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()
+    }
+    _finish(Report(Results(study, runs)), out, as_json)
+
+
+def _finish(report: Report, out: Path, as_json: bool) -> None:
+    """Write and print the results; raises RoundError if every run failed."""
+    report.write(out)
+    if as_json:
+        print(json.dumps(report.to_json(curves=False), indent=2))
+    else:
+        report.print(out)
+    if not report.results.finished:
+        raise RoundError(f"every run failed; {out / f'{report.results.study.name}.md'} says why")

@@ -1,0 +1,312 @@
+"""Figures of a study: curves over rounds and over uplink bytes, heat maps, and bytes by layer."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from textwrap import fill
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.axis import Axis
+from matplotlib.colors import LinearSegmentedColormap
+from matplotlib.ticker import (
+    AutoLocator,
+    EngFormatter,
+    FixedLocator,
+    Formatter,
+    LogLocator,
+    MaxNLocator,
+    NullFormatter,
+    NullLocator,
+    PercentFormatter,
+)
+
+from comlad_lab.figures import COLOURS, LAYERS, StyledFigure, drawing, label_ends
+from comlad_lab.study._cells import ACCURACIES, Cell, Cells
+from comlad_lab.study._digits import column_format
+from comlad_lab.study._grid import Results
+from comlad_lab.study._result_tables import per_round, value_name
+from comlad_lab.study._run_result import RunResult
+
+# Curves in a panel that still differ in colour or dashes.
+MOST_CURVES = 24
+_DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
+_POINTS = 200
+_SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
+
+# Ticks of accuracies, whose distances are about equal; every second one if the axis is long.
+_ACCURACY_TICKS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.95, 0.98, 0.99, 0.995)
+
+# From the worst to the best value; the lightness alone tells them apart in grey print.
+_SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
+
+
+def draw_curves(
+    path: Path | None, results: Results, metric: str, across: str | None
+) -> StyledFigure:
+    """Draw a metric over rounds and over uplink bytes, in a row for each label of an axis.
+
+    A curve is the mean over the seeds, in a band from the lowest to the highest. If the runs begin
+    at different values, each is divided by its own: data of another seed would hide the rest.
+    """
+    name = value_name(metric)
+    if metric not in (*ACCURACIES, "r2") and _begins_differ(results, metric):
+        results, name = _relative(results, metric), f"{name} / initial {name}"
+    axes_names = list(results.study.axes)
+    panels: dict[str, dict[str, Sequence[RunResult]]] = {}
+    for labels, runs in results.runs.items():
+        chosen = dict(zip(axes_names, labels, strict=True))
+        panel = "" if across is None else chosen.pop(across)
+        panels.setdefault(panel, {})[", ".join(chosen.values())] = runs
+    count = max(map(len, panels.values()))
+    height = max(3.3, 0.6 + 0.36 * count)  # for labels of two lines
+    with drawing(path, (10, height * len(panels))) as figure:
+        grid = figure.subplots(len(panels), 2, sharey=True, squeeze=False)
+        figure.subplots_adjust(left=0.065, right=0.76, wspace=0.08, hspace=0.9 / (height - 0.9))
+        for (left, right), (panel, curves) in zip(grid, panels.items(), strict=True):
+            _draw_row(left, right, curves, metric)
+            left.set_ylabel(name)
+            left.set_title(panel, loc="left", fontsize=10, color="#333333")
+        _scale_values(grid[0][0], results, metric)
+        for (_, right), curves in zip(grid, panels.values(), strict=True):
+            _label(right, curves, metric)
+        grid[-1][0].set_xlabel("rounds")
+        grid[-1][1].set_xlabel("uplink bytes of all devices")
+    return figure
+
+
+def _begins_differ(results: Results, metric: str) -> bool:
+    """Whether the values of the runs at x_0 differ, and can be divided by."""
+    begins = [
+        run.metrics[metric][0] for own in results.runs.values() for run in _finished(own, metric)
+    ]
+    return bool(begins) and min(begins) > 0 and max(begins) > 1.001 * min(begins)
+
+
+def _relative(results: Results, metric: str) -> Results:
+    """The results with the metric of each run divided by its value at x_0."""
+
+    def divided(run: RunResult) -> RunResult:
+        values = [value / run.metrics[metric][0] for value in run.metrics[metric]]
+        return replace(run, metrics={metric: values})
+
+    runs = {
+        labels: [divided(run) for run in _finished(own, metric)]
+        for labels, own in results.runs.items()
+    }
+    return Results(results.study, runs)
+
+
+def _draw_row(
+    left: Axes, right: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str
+) -> None:
+    opacity = min(0.15, 0.6 / len(curves))  # many of them overlap
+    for index, runs in enumerate(curves.values()):
+        if not (finished := _finished(runs, metric)):
+            continue
+        colour, dash = _style(index)
+        for axes, kind in ((left, "rounds"), (right, "bytes")):
+            x, values = _common(finished, metric, kind)
+            low, high, mean = values.min(axis=0), values.max(axis=0), values.mean(axis=0)
+            axes.fill_between(x, low, high, color=colour, alpha=opacity, linewidth=0)
+            axes.plot(x, mean, color=colour, linestyle=dash)
+    left.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+    right.set_xscale("log")
+    _label_ticks(right.xaxis, EngFormatter("B"))
+
+
+def _scale_values(axes: Axes, results: Results, metric: str) -> None:
+    """Scale the vertical axis, which all panels share."""
+    if metric in ACCURACIES:
+        axes.set_ylim(0, 1)
+        axes.yaxis.set_major_formatter(PercentFormatter(1))
+        return
+    if metric == "r2":  # has no lower bound
+        axes.set_ylim(max(axes.get_ylim()[0], -1), 1)
+        return
+    axes.set_yscale("log")
+    runs = (run for own in results.runs.values() for run in _finished(own, metric))
+    first = max((run.metrics[metric][0] for run in runs), default=np.nan)
+    if np.isfinite(first) and axes.get_ylim()[1] > 10 * first > 0:
+        axes.set_ylim(top=10 * first)  # a run that diverges would flatten all others
+    _label_ticks(axes.yaxis, _power_of_ten)
+
+
+def _label_ticks(axis: Axis, text: Formatter | Callable[[float, float], str]) -> None:
+    """Label enough ticks of a logarithmic axis, also if it has less than two powers of ten."""
+    low, high = axis.get_view_interval()
+    if high < 100 * low:
+        axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 4 * low else AutoLocator())
+    axis.set_major_formatter(text)
+    axis.set_minor_formatter(NullFormatter())
+
+
+def _power_of_ten(value: float, _: float) -> str:
+    """Format a number such as 10⁻⁵; matplotlib's own formatter needs the parser of formulas."""
+    mantissa, _e, exponent = f"{value:g}".partition("e")
+    if not exponent:
+        return mantissa
+    power = f"10{str(int(exponent)).translate(_SUPERSCRIPTS)}"
+    return power if mantissa == "1" else f"{mantissa}·{power}"
+
+
+def _label(axes: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str) -> None:
+    ends, dashes = [], []
+    for index, (name, runs) in enumerate(curves.items()):
+        if finished := _finished(runs, metric):
+            colour, dash = _style(index)
+            ends.append((float(np.mean([run.final[metric] for run in finished])), name, colour))
+            dashes.append(dash)
+    label_ends(axes, ends, dashes if len(curves) > 1 else ())
+
+
+def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
+    return [run for run in runs if run.failure is None and metric in run.metrics]
+
+
+def _style(index: int) -> tuple[str, object]:
+    """Colour and dashes of a curve; neighbours differ in both."""
+    turn = index // 12  # after which colours and dashes would repeat together
+    return COLOURS[index % len(COLOURS)], _DASHES[(index + turn) % len(_DASHES)]
+
+
+def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, np.ndarray]:
+    """Points that all runs reach, and the metric of each run there."""
+    axes = [np.asarray(run.axis(kind), float) for run in runs]
+    last = min(axis[-1] for axis in axes)
+    x = np.append(axes[0][axes[0] < last], last)
+    x = x[np.unique(np.linspace(0, len(x) - 1, _POINTS).astype(int))]
+    x = x[x > 0] if kind == "bytes" else x
+    values = [np.interp(x, axis, run.metrics[metric]) for axis, run in zip(axes, runs, strict=True)]
+    return x, np.array(values)
+
+
+def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
+    """Draw the means of a table as shades, the best ones dark.
+
+    With two axes down the table there is a panel for each label of the first.
+    """
+    panels: dict[str, dict[str, Mapping[str, Cell]]] = {}
+    for labels, row in cells.table.items():
+        title, name = (labels[0], ", ".join(labels[1:])) if len(labels) > 1 else ("", labels[0])
+        panels.setdefault(title, {})[name] = row
+    columns = [fill(column, 16) for column in cells.columns]
+    longest = max(len(line) for column in columns for line in column.splitlines())
+    is_dense = len(columns) > 8  # many columns have small cells and upright labels
+    width = 0.42 if is_dense else max(1.0, 0.2 + 0.08 * longest)
+    row_height, title_height = 0.25 if is_dense else 0.4, 0.3
+    height = row_height * len(cells.table) + title_height * (len(panels) - 1)
+    with drawing(path, (width * len(columns), height)) as figure:
+        grid = figure.subplots(len(panels), 1, sharex=True, squeeze=False)[:, 0]
+        rows = len(cells.table) / len(panels)
+        space = title_height / (row_height * rows)
+        figure.subplots_adjust(left=0, right=1, bottom=0, top=1, hspace=space)
+        shades = _shades(cells)
+        formats = {column: column_format(cells, column) for column in cells.columns}
+        for axes, (title, panel) in zip(grid, panels.items(), strict=True):
+            own, shades = shades[: len(panel)], shades[len(panel) :]
+            axes.imshow(own, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
+            axes.grid(visible=False)
+            axes.set_title(title, loc="left", fontsize=10, color="#333333")
+            axes.set_xticks(range(len(columns)), columns, rotation=90 if is_dense else 0)
+            axes.set_yticks(range(len(panel)), list(panel))
+            axes.tick_params(length=0)
+            axes.spines[:].set_visible(False)
+            for y, row in enumerate(panel.values()):
+                for x, (column, cell) in enumerate(row.items()):
+                    colour = "#FFFFFF" if own[y, x] > 0.6 else "#333333"
+                    text = "failed" if cell.failure else formats[column](cell.mean)
+                    size = 7 if is_dense else None
+                    text = text[1:] if is_dense and text.startswith("0.") else text
+                    axes.text(x, y, text, ha="center", va="center", color=colour, fontsize=size)
+    return figure
+
+
+def _shades(cells: Cells) -> np.ndarray:
+    """By row and column, from 0 for the worst mean to 1 for the best; NaN where there is none."""
+    means = np.array([[cell.mean for cell in row.values()] for row in cells.table.values()])
+    largest_is_best = cells.largest_is_best(cells.columns[0])
+    values = means if largest_is_best else np.log(np.maximum(means, 1e-300))
+    finite = values[np.isfinite(values)]
+    if finite.size == 0 or np.ptp(finite) == 0:
+        return np.where(np.isfinite(values), 0.0, np.nan)
+    shades: np.ndarray = (values - finite.min()) / np.ptp(finite)
+    return shades if largest_is_best else 1 - shades
+
+
+def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
+    """Draw the means of a table with their errors, and the value of each seed.
+
+    There is a panel for each column. Accuracies are scaled such that halving the errors is about
+    the same distance everywhere.
+    """
+    rows = [", ".join(labels) for labels in cells.table]
+    size = (4.0 * len(cells.columns), 0.5 + 0.26 * len(rows))
+    with drawing(path, size) as figure:
+        panels = figure.subplots(1, len(cells.columns), sharey=True, squeeze=False)[0]
+        figure.subplots_adjust(wspace=0.08)
+        for axes, column in zip(panels, cells.columns, strict=True):
+            value = cells.value_of(column)
+            for y, row in enumerate(cells.table.values()):
+                cell = row[column]
+                axes.plot(cell.values, np.full(len(cell.values), y), "|", color="#9FBFD6")
+                axes.errorbar(
+                    cell.mean, y, xerr=cells.error(cell), fmt="o", color="#0A4A78", markersize=4
+                )
+            if value in ACCURACIES:
+                axes.set_xscale("logit", nonpositive="clip")
+                low, high = axes.get_xlim()
+                is_long = high * (1 - low) > 200 * low * (1 - high)
+                ticks = [tick for tick in _ACCURACY_TICKS[:: 1 + is_long] if low <= tick <= high]
+                axes.xaxis.set_major_locator(FixedLocator(ticks) if ticks[1:] else MaxNLocator(4))
+                axes.xaxis.set_major_formatter(PercentFormatter(1))
+                axes.xaxis.set_minor_locator(NullLocator())
+            elif min(row[column].values.min() for row in cells.table.values()) > 0:
+                axes.set_xscale("log")
+                _label_ticks(axes.xaxis, _power_of_ten)
+            axes.set_xlabel(value_name(value))
+            axes.set_title("" if column == value else column, fontsize=10, color="#333333")
+            axes.tick_params(axis="y", length=0)
+        panels[0].set_yticks(range(len(rows)), rows)
+        panels[0].invert_yaxis()
+    return figure
+
+
+def draw_traffic(path: Path | None, results: Results) -> StyledFigure:
+    """Draw the bytes per round and device as bars, in a panel for each direction."""
+    bars = {}
+    for labels, runs in results.runs.items():
+        if finished := [run for run in runs if run.failure is None]:
+            bars[", ".join(labels)] = finished
+    with drawing(path, (10, 0.9 + 0.36 * len(bars))) as figure:
+        panels = figure.subplots(1, 2, sharey=True)
+        figure.subplots_adjust(wspace=0.06)
+        for axes, way in zip(panels, ("up", "down"), strict=True):
+            _draw_bars(axes, list(bars.values()), way)
+        panels[0].set_yticks(range(len(bars)), list(bars))
+        panels[0].invert_yaxis()
+        panels[0].set_xlabel("bytes sent per round and device")
+        panels[1].set_xlabel("bytes received per round and device")
+        panels[0].legend(loc="lower left", bbox_to_anchor=(-0.02, 1), ncols=4, handlelength=1.0)
+    return figure
+
+
+def _draw_bars(axes: Axes, bars: Sequence[Sequence[RunResult]], way: str) -> None:
+    """Draw a bar for the runs of each variant, divided into what the layers add."""
+    counted = [run.bytes[way] for runs in bars for run in runs]
+    layers = [layer for layer in LAYERS if all(layer in counts for counts in counted)]
+    below = np.zeros(len(bars))
+    for layer in layers:
+        label, colour = LAYERS[layer]
+        counts = [per_round([run.bytes[way][layer] for run in runs], runs) for runs in bars]
+        axes.barh(range(len(bars)), counts - below, 0.66, left=below, color=colour, label=label)
+        below = np.array(counts)
+    for row, end in enumerate(below):
+        text = f"{end:,.0f}"
+        axes.annotate(
+            text, (end, row), (4, 0), textcoords="offset points", va="center", color="#333333"
+        )
+    axes.set_xlim(0, 1.15 * below.max())
+    axes.xaxis.set_major_formatter(EngFormatter("B"))
+    axes.tick_params(axis="y", length=0)
+    axes.grid(axis="y", visible=False)

@@ -1,0 +1,274 @@
+"""The tables of a study as text, Markdown, LaTeX and CSV, and its results with a line per run."""
+
+import math
+import unicodedata
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from comlad.config import is_reference, loaded_function
+from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
+from comlad_lab.study._claims import Verdict
+from comlad_lab.study._digits import NumberFormat, column_format, value_format
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED
+from comlad_lab.study._grid import Results
+from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._tuning import Choices
+from comlad_lab.tables import Table
+from comlad_lab.text import readable_bytes
+
+_LAYERS = ("payload", "message", "tcp", "link")
+_OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
+
+# Not braces and backslashes, of which `to_latex` makes commands.
+_LATEX = str.maketrans(
+    {character: f"\\{character}" for character in "%&#_$"}
+    | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
+    | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
+    | {x: f"$\\{unicodedata.name(x).split()[-1].lower()}$" for x in "αβγδεζηθκμνξπρστφχψω"}
+    | {"λ": r"$\lambda$"}  # Unicode calls it lamda
+)
+
+
+def study_table(cells: Cells, emphasise: Callable[[str], str] = str) -> Table:
+    """A table of the study.
+
+    Args:
+        cells: Its cells.
+        emphasise: Marks the best cells.
+    """
+    columns = [column if cells.across else value_name(column) for column in cells.columns]
+    formats = {column: column_format(cells, column) for column in cells.columns}
+    lines = [
+        [*labels, *(_text(cells, formats[column], cell, emphasise) for column, cell in row.items())]
+        for labels, row in cells.table.items()
+    ]
+    return Table([*cells.rows, *columns], lines, text_columns=max(len(cells.rows), 1))
+
+
+def value_name(value: str) -> str:
+    """The name of a value: of a function its own."""
+    return (value.rpartition(":")[2] if is_reference(value) else value).replace("_", " ")
+
+
+def caption(cells: Cells) -> str:
+    """Describe the numbers and the marks of the table."""
+    options, count = cells.options, len(cells.results.study.seeds)
+    text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
+    if count == 1:
+        text += ", with one seed. Bold: the best."
+    else:
+        whose = "its" if options.error == "standard error" else "their"
+        text += (
+            f": mean of {count} seeds ± {whose} {options.error}. Bold: the best mean of a column."
+        )
+    if count >= TESTED_SEEDS:
+        text += " †: not significantly different from it (paired t-test, p ≥ 0.05)."
+    if "saving" in cells.values:
+        text += " Saving: the bytes of a dense float32 vector, divided by the payload's."
+    sends_float64 = any(run.totals["payload_bits"] > 48 for run in cells.results.finished)
+    if sends_float64 and (cells.at == "bytes" or "uplink_bytes" in cells.values):
+        text += " Dense float64 vectors have twice the bytes of float32, the usual baseline."
+    return text
+
+
+def search_table(results: Results) -> Table:
+    """The attacks that `search` has chosen for each method."""
+    rows: dict[tuple[str, ...], dict[str, str]] = {}
+    for trial in results.trials:
+        for label in trial.chosen_as:
+            found_nothing = label == SEARCHED and trial.is_default
+            text = "nothing stronger found" if found_nothing else str(trial)
+            rows.setdefault(tuple(trial.method.values()), {})[label] = text
+    columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
+    lines = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in rows.items()]
+    return Table(columns, lines, len(columns))
+
+
+def search_rows(results: Results) -> Iterator[dict[str, Any]]:
+    """The rows of search.csv: each attack that was tried."""
+    for trial in results.trials:
+        yield {
+            **trial.method,
+            "attack": str(trial),
+            "seeds": len(trial.values),
+            "value": sum(trial.values) / len(trial.values),
+            "chosen_as": ", ".join(trial.chosen_as),
+            "failure": trial.failure,
+        }
+
+
+def tuning_table(choices: Choices, emphasise: Callable[[str], str] = str) -> Table:
+    """The value of each method with each label of the tuned axis, and the label chosen."""
+    scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
+    text = value_format(choices.cells, choices.cells.columns[0], scores)
+    rows = [
+        [
+            *method,
+            choice.label + (" (end of the grid)" if choice.is_at_end else ""),
+            *(
+                emphasise(text(score)) if label == choice.label else text(score)
+                for label, score in choice.scores.items()
+            ),
+        ]
+        for method, choice in choices.methods.items()
+    ]
+    columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
+    return Table(columns, rows, text_columns=len(choices.axes) + 1)
+
+
+def tuning_caption(choices: Choices) -> str:
+    """Describe the numbers of `tuning_table`."""
+    value = _quantity(choices.cells, choices.cells.values[:1]) + _over(choices.mean, choices.worst)
+    seeds = ", ".join(map(str, choices.grid.study.seeds))
+    text = f"Tuning of {choices.axis}. {value}: mean of the seeds {seeds}."
+    is_largest = choices.cells.largest_is_best(choices.cells.columns[0])
+    text += f" The {'largest' if is_largest else 'smallest'} is chosen."
+    if ends := sum(choice.is_at_end for choice in choices.methods.values()):
+        text += f" {ends} of {len(choices.methods)} choices are at the end of the grid"
+        text += ": a value beyond it may be better."
+    return text
+
+
+def _over(mean: Sequence[str | None], worst: Sequence[str | None]) -> str:
+    """Name the axes that one number sums up."""
+    parts = (", mean over ", mean), (", for the worst ", worst)
+    return "".join(text + " and ".join(filter(None, axes)) for text, axes in parts if any(axes))
+
+
+def _quantity(cells: Cells, values: Sequence[str]) -> str:
+    """Name values of the table, and where in a run they are taken."""
+    options = cells.options
+    *first, last = (_meaning(x) + (" in %" if cells.is_percent(x) else "") for x in values)
+    value = f"{', '.join(first)} and {last}" if first else last
+    value = value[:1].upper() + value[1:]
+    if cells.target is not None:
+        unit = "Uplink bytes" if cells.at == "bytes" else cells.at.capitalize()
+        value = f"{unit} until the {value_name(cells.values[0])} is {cells.target:.6g}"
+    elif options.last:
+        value += f", mean over the last {options.last:.0%} of the rounds"
+    elif not all(map(is_reference, values)):
+        amount = {
+            "rounds": f"{cells.limit:.0f} rounds",
+            "bytes": f"{readable_bytes(cells.limit)} of uplink",
+            "seconds": f"{cells.limit:.3g} seconds",
+        }
+        value += f" after {amount[cells.at]}"
+    return value
+
+
+def _meaning(value: str) -> str:
+    """The first line of a function's docstring, or the name of a metric."""
+    text = (loaded_function(value).__doc__ or "") if is_reference(value) else ""
+    return text.strip().partition("\n")[0].rstrip(".") or value_name(value)
+
+
+def to_latex(cells: Cells) -> str:
+    """The table for a paper; needs the package booktabs."""
+    table = study_table(cells, lambda text: f"\\textbf{{{text}}}")
+    align = "l" * table.text_columns + "r" * (len(table.columns) - table.text_columns)
+    head, *body = (
+        " & ".join(cell.translate(_LATEX) for cell in row) + r" \\"
+        for row in (table.columns, *table.rows)
+    )
+    return "\n".join(
+        [
+            rf"\begin{{tabular}}{{{align}}}",
+            r"\toprule",
+            head,
+            r"\midrule",
+            *body,
+            r"\bottomrule",
+            r"\end{tabular}",
+            "",
+        ]
+    )
+
+
+def traffic_table(results: Results) -> Table:
+    """The bytes per round and device, by layer, and what the transport adds to the messages."""
+    rows = []
+    layers = [x for x in _LAYERS if any(x in run.bytes["up"] for run in results.finished)]
+    overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
+    for labels, runs in results.runs.items():
+        own = [run for run in runs if run.failure is None]
+        for way in ("up", "down") if own else ():
+            counts = [[run.bytes[way].get(layer) for run in own] for layer in layers]
+            counts += [[run.overhead.get(way, {}).get(x) for run in own] for x in overhead]
+            cells = [_count_text(per_round(of, own)) for of in counts]
+            rows.append([*(labels if way == "up" else [""] * len(labels)), way, *cells])
+    axes = list(results.study.axes)
+    return Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
+
+
+def per_round(counts: Sequence[int | None], runs: Sequence[RunResult]) -> float:
+    """The mean of the runs' bytes per round and device; NaN if a run has not counted them."""
+    shares = [
+        math.nan if count is None else count / (run.rounds[-1] * run.devices)
+        for count, run in zip(counts, runs, strict=True)
+    ]
+    return float(np.mean(shares))
+
+
+def _count_text(count: float) -> str:
+    if math.isnan(count):
+        return "–"
+    return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
+
+
+def claims_table(verdicts: Sequence[Verdict]) -> Table:
+    """Each claim, whether it holds, and what was measured."""
+    earlier = list(verdicts[0].earlier)
+    rows = [
+        [
+            verdict.claim.text,
+            ("yes" if verdict.holds else "**no**") + ("" if verdict.is_clear else ", within error"),
+            verdict.measured,
+            *("yes" if verdict.earlier[rounds] else "no" for rounds in earlier),
+        ]
+        for verdict in verdicts
+    ]
+    columns = ["claim", "holds", "measured", *(f"after {rounds}" for rounds in earlier)]
+    return Table(columns, rows, text_columns=len(columns))
+
+
+def cells_rows(cells: Cells) -> Iterator[dict[str, Any]]:
+    """A row for each cell of the table."""
+    for labels, row in cells.table.items():
+        for column, cell in row.items():
+            yield {
+                **dict(zip(cells.rows, labels, strict=True)),
+                **({} if cells.across is None else {cells.across: column}),
+                "value": value_name(cells.value_of(column)),
+                "mean": cell.mean,
+                "standard_error": cell.error,
+                "standard_deviation": cell.deviation,
+                "seeds": len(cell.values),
+                "is_best": cell.is_best,
+                "is_within_noise": cell.is_within_noise,
+                "worst": cell.worst,
+            }
+
+
+def results_rows(results: Results) -> Iterator[dict[str, Any]]:
+    """A row for each run, with a column for each axis."""
+    study = results.study
+    for labels, runs in results.runs.items():
+        for seed, run in zip(study.seeds, runs, strict=True):
+            yield {
+                **dict(zip(study.axes, labels, strict=True)),
+                "seed": seed,
+                **{name: run.final.get(name, math.nan) for name in results.metrics},
+                "rounds": run.rounds[-1] if run.rounds else 0,
+                **run.totals,
+                "failure": run.failure or "",
+                "model_sha256": run.model_sha256,
+            }
+
+
+def _text(cells: Cells, form: NumberFormat, cell: Cell, emphasise: Callable[[str], str]) -> str:
+    text = "failed" if cell.failure else form(cell.mean, cells.error(cell))
+    text = emphasise(text) if cell.is_best else text
+    text += " †" if cell.is_within_noise else ""
+    return f"{text} ({cell.worst})" if cell.worst else text

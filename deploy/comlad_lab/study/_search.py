@@ -1,0 +1,215 @@
+"""Search the strongest attack on each method of a study.
+
+All attacks are tried with their defaults. Then an evolution strategy varies the parameters of the
+strongest, on one seed. The leaders are repeated on more seeds, which decide. None of these seeds is
+the study's own, so that a lucky attack does not make its tables look worse.
+
+Each step is a study of its own: its runs are kept, and computed wherever the study's are.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import fields, replace
+from functools import partial
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+import numpy as np
+from numpy.random import Generator
+
+from comlad.attacks import ATTACKS, Shift
+from comlad.config import require
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, read_experiment
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, Variant
+from comlad_lab.study._grid import Results, Trial
+from comlad_lab.study._options import Search, TableOptions
+from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._runner import Runner, RunOptions
+
+_FIRST_SEED = 2_000_000  # beyond those of `tune`
+_GENERATION = 8  # attacks on a method that are tried at a time
+_LEADERS = 3  # attacks that are varied, and in the end repeated
+
+_FIRST_GENERATION: tuple[Tables, ...] = (
+    {"kind": "shift", "adapt": True},
+    {"kind": "shift", "adapt": True, "noise": 1.0},
+    {"kind": "shift", "adapt": True, "mean": 0.0, "own": 1.0, "noise": 0.5},
+    {"kind": "shift", "mean": 0.0, "model": 1.0},
+    {"kind": "shift", "noise": 1.0, "signs": True, "size": 3.0},
+    {"kind": "shift"},
+    {"kind": "alie", "z": 1.5},
+    {"kind": "ipm", "epsilon": 2.0},
+)
+
+
+def with_strongest_attacks(
+    study: Study, out: Path, options: RunOptions
+) -> tuple[Study, list[Trial]]:
+    """The study with the attacks that its `search` finds, and all that were tried.
+
+    Raises:
+        ConfigError: No method has Byzantine devices, or the runs are divided into shards.
+    """
+    search = study.search
+    assert search is not None
+    requirement = "must be left out with search, whose runs depend on each other; use --on"
+    require(options.part() == (0, 1), "--shard", options.shard, requirement)
+    methods = [
+        _Method(study, variant)
+        for variant in study.variants()
+        if variant.labels["attack"] == SEARCHED
+        and variant.tables.get("devices", {}).get("byzantine")
+    ]
+    require(bool(methods), "[devices] byzantine", 0, "must be at least 1 with search")
+    objective = _objective(search, study.tables[0])
+    Runner(study, out, options).check_values()
+
+    def step(propose: Callable[[_Method], Iterable[Trial]], seeds: int = 1) -> None:
+        planned = {
+            ", ".join([*trial.method.values(), str(trial)]): (method, trial)
+            for method in methods
+            for trial in propose(method)
+        }
+        if not planned:
+            return
+        tables = {name: method.tables(trial.attack) for name, (method, trial) in planned.items()}
+        own_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
+        runs = Study(
+            study.name,
+            {},
+            study.directory,
+            axes={"trial": tables},
+            seeds=own_seeds,
+            data=study.data,
+        )
+        results = Runner(runs, out, options).run(warn=False)
+        assert results is not None  # there are no other shards
+        for name, (method, trial) in planned.items():
+            method.trials[str(trial)] = _judged(trial, results.runs[name,], objective)
+
+    step(_Method.known_attacks)
+    for spent in range(0, search.budget, _GENERATION):
+        step(partial(_Method.next_generation, count=min(_GENERATION, search.budget - spent)))
+    step(_Method.finalists, search.seeds)
+
+    chosen, trials = dict(study.chosen), list[Trial]()
+    for method in methods:
+        winners = method.winners()
+        for label, winner in winners.items():
+            labels = tuple({**method.variant.labels, "attack": label}.values())
+            tuned, changes = chosen.get(labels, ("", {}))
+            chosen[labels] = tuned or str(winner), {**changes, "attack": winner.attack}
+        for trial in method.trials.values():
+            won = tuple(label for label, winner in winners.items() if winner is trial)
+            trials.append(replace(trial, chosen_as=won))
+    return replace(study, chosen=chosen), trials
+
+
+class _Method:
+    """The search for one variant of the other axes; its draws do not depend on other methods."""
+
+    def __init__(self, study: Study, variant: Variant) -> None:
+        self.variant, self._study = variant, study
+        self.trials: dict[str, Trial] = {}
+        self._rng = np.random.default_rng(0)
+
+    def tables(self, attack: Tables) -> Tables:
+        """The method's experiment under an attack."""
+        return {**self.variant.tables, "attack": attack}
+
+    def known_attacks(self) -> Iterator[Trial]:
+        """Every attack but shift with its defaults, and those of the study file."""
+        kinds = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
+        given = [self._study.experiment.get("attack", {})]
+        given += [
+            variant.tables.get("attack", {})
+            for variant in self._study.variants()
+            if variant.labels["attack"] not in (BEST_DEFAULT, SEARCHED)
+            and {**variant.labels, "attack": SEARCHED} == self.variant.labels
+        ]
+        for trial in self._untried([*kinds, *(each for each in given if "kind" in each)]):
+            yield replace(trial, is_default=trial.attack in kinds)
+
+    def next_generation(self, count: int) -> Iterator[Trial]:
+        """Up to `count` new attacks."""
+        return islice(self._untried(chain(_FIRST_GENERATION, self._variations())), count)
+
+    def finalists(self) -> list[Trial]:
+        """The strongest defaults, and the strongest other attacks."""
+        ranked = self._ranked()
+        defaults = [trial for trial in ranked if trial.is_default]
+        return defaults[:_LEADERS] + [each for each in ranked if not each.is_default][:_LEADERS]
+
+    def winners(self) -> Mapping[str, Trial]:
+        """The attacks of the two labels; none if the method cannot run, as the study reports."""
+        ranked = sorted(self._ranked(), key=lambda trial: -len(trial.values))
+        defaults = [trial for trial in ranked if trial.is_default]
+        return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]} if defaults else {}
+
+    def _ranked(self) -> list[Trial]:
+        """The attacks that could run, the strongest first."""
+        ran = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
+        return sorted(ran, key=lambda trial: -trial.harm)
+
+    def _variations(self) -> Iterator[Tables]:
+        ranked = [trial.attack for trial in self._ranked()]
+        # Always a shift, since the leaders may have nothing to vary.
+        parents = ranked[:_LEADERS] + [each for each in ranked if each["kind"] == "shift"][:1]
+        for parent in parents * (10 * _GENERATION):
+            yield {**parent, **_changes(self._experiment(parent).attack, self._rng)}
+
+    def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
+        """The attacks that are new and fit the experiment."""
+        method = {axis: label for axis, label in self.variant.labels.items() if axis != "attack"}
+        seen = set(self.trials)
+        for attack in attacks:
+            if (name := str(trial := Trial(method, attack))) not in seen:
+                seen.add(name)
+                with suppress(ConfigError):
+                    self._experiment(attack)
+                    yield trial
+
+    def _experiment(self, attack: Tables) -> Experiment:
+        return read_experiment(self.tables(attack), self._study.directory)
+
+
+def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
+    """Random new values for some real numbers and choices among an attack's parameters."""
+    hints, changes = get_type_hints(type(attack)), dict[str, Any]()
+    for name in (field.name for field in fields(attack)):
+        value, hint = getattr(attack, name), hints[name]
+        if isinstance(attack, Shift) and name in Shift.DIRECTIONS:
+            if rng.random() < 0.4:
+                changes[name] = round(value + rng.normal(0.2, 0.5), 1)
+        elif isinstance(value, float):
+            # Mostly small steps: the best size is often just below that which the rule removes.
+            step = rng.normal(0, 0.2 if rng.random() < 0.6 else 0.8)
+            changes[name] = float(f"{value * math.exp(step) or step:.2g}")
+        elif (hint is bool or get_origin(hint) is Literal) and rng.random() < 0.15:
+            others: Sequence[Any] = [x for x in get_args(hint) or (False, True) if x != value]
+            changes[name] = others[int(rng.integers(len(others)))] if others else value
+    return changes
+
+
+def _objective(search: Search, table: TableOptions) -> TableOptions:
+    """The value that attacks make worse: `by`, or the first of the table."""
+    if search.by is not None:
+        table = TableOptions(search.by)
+    first = table.value[0] if isinstance(table.value, tuple) else table.value
+    require(first != "seconds", "search by", first, "must not depend on the engine")
+    return TableOptions(table.value, last=table.last, best=search.best or table.best)
+
+
+def _judged(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
+    """The trial with the outcome of its runs. An attack that ends a run is the strongest."""
+    cells = Cells(Results(Study("trial", {}, Path()), {(): runs}), objective)
+    values = tuple(cells.measure(run, cells.values[0]) for run in runs)
+    harm = (-1 if cells.largest_is_best(cells.values[0]) else 1) * sum(values) / len(values)
+    if not math.isfinite(harm):
+        harm = math.inf if all(run.has_begun for run in runs) else math.nan
+    failure = next((run.failure for run in runs if run.failure), None)
+    return replace(trial, values=values, harm=harm, failure=failure)

@@ -1,0 +1,129 @@
+"""Choose each method's best label of the tuned axis, such as its learning rate."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from comlad.config import is_reference
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._confounds import leaves
+from comlad_lab.study._file import Tables
+from comlad_lab.study._grid import Results
+from comlad_lab.study._options import TableOptions
+from comlad_lab.study._run_result import RunResult, measure
+
+Labels = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The result of tuning one method.
+
+    Args:
+        label: The best label of the tuned axis.
+        scores: The value that decides, by label; not finite if a run failed or missed the target.
+        is_at_end: Whether the grid has no value beyond the best, so that a better one may exist.
+    """
+
+    label: str
+    scores: Mapping[str, float]
+    is_at_end: bool
+
+
+class Choices:
+    """The choices of `tune`.
+
+    Args:
+        grid: The results of `Study.tuning`.
+
+    Attributes:
+        worst: The axes whose labels share one choice, which is judged by the worst of them.
+        mean: The same, judged by their mean.
+        axes: The other axes; a method has a label of each.
+        methods: The choice of each method, by its labels.
+    """
+
+    def __init__(self, grid: Results) -> None:
+        study, tune = grid.study, grid.study.tune
+        assert tune is not None
+        self.grid, self.axis, self._by = grid, tune.axis, tune.by
+        table = study.tables[0]
+        others = [axis for axis in study.axes if axis != tune.axis]
+        self.mean = [table.mean] if table.mean and tune.worst is None else []
+        attacks = [axis for axis in others if _varies_attack(axis, study.axes[axis])]
+        worst = [table.worst, *attacks] if tune.worst is None else tune.worst_axes
+        self.worst = [axis for axis in others if axis in worst and axis not in self.mean]
+        self.axes = [axis for axis in others if axis not in (*self.worst, *self.mean)]
+        if tune.by is not None:
+            if not is_reference(tune.by):
+                grid.check_value("tune by", tune.by)
+            table = TableOptions(tune.by)
+        elif table.target == "common":  # the worst label of the grid would set it
+            table = replace(table, target=None)
+        self.cells = Cells(grid, replace(table, best=tune.best or table.best))
+        ends = _ends({v.labels[tune.axis]: v.tables for v in study.variants()})
+        self.methods = {method: self._choose(own, ends) for method, own in self._scores().items()}
+
+    def labels(self) -> dict[Labels, str]:
+        """The chosen label for each variant of the study without the tuned axis."""
+        others = [axis for axis in self.grid.study.axes if axis != self.axis]
+        return {
+            self._select(variant, others): self.methods[self._select(variant, self.axes)].label
+            for variant in self.grid.runs
+        }
+
+    def _select(self, variant: Labels, axes: list[str]) -> Labels:
+        labels = dict(zip(self.grid.study.axes, variant, strict=True))
+        return tuple(labels[axis] for axis in axes)
+
+    def _scores(self) -> dict[Labels, dict[str, list[float]]]:
+        """By method and label of the tuned axis, the mean for each label of the `worst` axes."""
+        values: dict[tuple[Labels, Labels], list[float]] = {}
+        for variant, runs in self.grid.runs.items():
+            key = self._select(variant, [*self.axes, self.axis]), self._select(variant, self.worst)
+            values.setdefault(key, []).extend(map(self._value, runs))
+        scores: dict[Labels, dict[str, list[float]]] = {}
+        for (labels, _), own in values.items():
+            scores.setdefault(labels[:-1], {}).setdefault(labels[-1], []).append(
+                float(np.mean(own))
+            )
+        return scores
+
+    def _value(self, run: RunResult) -> float:
+        return measure(self._by, run) if self._by else self.cells.measure(run, self.cells.values[0])
+
+    def _choose(self, scores: Mapping[str, list[float]], ends: set[str]) -> Choice:
+        sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
+        # The worst first. If that is the same for two labels, as if both fail, the next decides.
+        costs = {
+            label: sorted((sign * x if math.isfinite(x) else math.inf for x in own), reverse=True)
+            for label, own in scores.items()
+        }
+        best = min(costs, key=lambda label: (costs[label], label in ends))
+        return Choice(best, {label: sign * own[0] for label, own in costs.items()}, best in ends)
+
+
+def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
+    """Check that an axis varies the attack, or switches it off, and leaves the method as it is."""
+    changed = {key for tables in labels.values() for key in tables}
+    counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
+    switches = 0 in counts and len(counts) == 2
+    return axis == "attack" or (
+        changed <= {"attack", "devices"} and ("attack" in changed or switches)
+    )
+
+
+def _ends(experiments: Mapping[str, Tables]) -> set[str]:
+    """The labels with the smallest or the largest value of a number that differs between them."""
+    numbers: dict[str, dict[str, float]] = {}
+    for label, tables in experiments.items():
+        for key, number in leaves(tables):
+            if type(number) in (int, float):
+                numbers.setdefault(key, {})[label] = number
+    ends = set()
+    for own in numbers.values():
+        if (low := min(own.values())) < (high := max(own.values())):
+            ends |= {label for label, number in own.items() if number in (low, high)}
+    return ends

@@ -1,0 +1,46 @@
+"""The attack and the values of the studies of audits."""
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.attacks import View
+from comlad_lab.study import RunResult
+
+__all__ = ["Intermittent", "caught", "final_accuracy"]
+
+
+@dataclass(frozen=True, slots=True)
+class Intermittent:
+    """A multiple of the honest vector in some rounds, and the honest vector in the others.
+
+    Args:
+        factor: The factor.
+        share: The probability of an attack, for each device and round.
+        turns: Device i attacks only in the rounds t with t ≡ i modulo this.
+        first: The first round with an attack.
+        last: The last one (default: none is).
+    """
+
+    factor: float = -1000.0
+    share: float = 1.0
+    turns: int = 1
+    first: int = 0
+    last: int | None = None
+
+    def __call__(self, view: View) -> NDArray[np.float64]:
+        is_due = view.round >= self.first and (self.last is None or view.round <= self.last)
+        has_turn = (view.round - view.device) % self.turns == 0
+        attacks = is_due and has_turn and view.rng.random() < self.share
+        return self.factor * view.honest if attacks else view.honest
+
+
+def caught(run: RunResult) -> float:
+    """Devices that are out."""
+    return len(run.caught)
+
+
+def final_accuracy(run: RunResult) -> float:
+    """Accuracy of the final model."""
+    return run.final["accuracy"]

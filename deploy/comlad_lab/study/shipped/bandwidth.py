@@ -1,0 +1,88 @@
+"""`comlad bandwidth`: the studies bandwidth.toml and links.toml, or the same for other files."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from comlad.config import invalid, require
+from comlad.experiment import read_experiment_file, write_experiment
+from comlad_lab.study import Changes, RunOptions, Study, finish_study
+from comlad_lab.study.shipped import study_file
+
+__all__ = ["bandwidth", "bandwidth_study"]
+
+
+def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
+    """Run every method, and write and print the results; further options as `bandwidth_study`.
+
+    Raises:
+        ConfigError: An option or experiment is invalid, or a program or permission is missing.
+    """
+    finish_study(bandwidth_study(**options), RunOptions(), out, as_json, "comlad bandwidth")
+
+
+def bandwidth_study(
+    files: Sequence[Path] = (),
+    *,
+    rounds: int | None = None,
+    seed: int | None = None,
+    uplinks: Sequence[str] = (),
+    downlink: str | None = None,
+    target: float | None = None,
+    namespaces: bool = False,
+) -> Study:
+    """The study that the options of `comlad bandwidth` describe."""
+    has_rates = bool(uplinks) or downlink is not None
+    distinct = len({*uplinks}) == len(uplinks)
+    require(distinct, "--uplink", ",".join(uplinks), "must not repeat a rate")
+    require(target is None or has_rates, "--target", target, "needs --uplink or --downlink too")
+    finite = target is None or math.isfinite(target)
+    require(finite, "--target", target, "must be a finite number")
+    changes = Changes([] if rounds is None else [f"rounds={rounds}"], seed=seed)
+    study = changes.read(study_file("links" if has_rates else "bandwidth"))
+    axes = dict(study.axes)
+    if files:
+        axes["method"], seeds = _methods(files, changes)
+        study = replace(study, experiment={}, text="", seeds=seeds)
+    if has_rates:
+        axes["link"] = {"unlimited": {"network": {"namespaces": True}}, **_links(uplinks, downlink)}
+        table = replace(study.tables[0], target="common" if target is None else target)
+        study = replace(study, tables=(table,))
+    elif namespaces:
+        network = {"network": {"namespaces": True}}
+        study = replace(study, experiment={**study.experiment, **network})
+    return replace(study, axes=axes)
+
+
+def _links(uplinks: Sequence[str], downlink: str | None) -> dict[str, Mapping[str, Any]]:
+    """The links by name."""
+    links: dict[str, Mapping[str, Any]] = {}
+    rates: Sequence[str | None] = uplinks or [None]
+    for uplink in rates:
+        ways = {"uplink": uplink, "downlink": downlink}
+        given = {way: rate for way, rate in ways.items() if rate is not None}
+        names = [f"{way.removesuffix('link')} {rate}" for way, rate in given.items()]
+        links[", ".join(names)] = {"network": given}
+    return links
+
+
+def _methods(
+    files: Sequence[Path], changes: Changes
+) -> tuple[dict[str, Mapping[str, Any]], tuple[int]]:
+    """The experiments of the files by name, and their common seed."""
+    methods: dict[str, Mapping[str, Any]] = {}
+    seeds = {}
+    for path in files:
+        tables = write_experiment(read_experiment_file(path, changes.assignments))
+        name, seeds[path] = tables.pop("name"), tables.pop("seed")
+        name = str(path) if name in methods else name
+        require(name not in methods, "experiment", str(path), "must not be given twice")
+        methods[name] = tables
+    if changes.seed is not None:
+        return methods, (changes.seed,)
+    if len({*seeds.values()}) > 1:
+        found = ", ".join(f"{path}: {seed}" for path, seed in seeds.items())
+        raise invalid("seed", found, "must be the same in all files; or give --seed")
+    return methods, (seeds[files[0]],)

@@ -1,0 +1,36 @@
+"""`comlad demo`: the study demo.toml, with a sentence around it, and a page."""
+
+from pathlib import Path
+from textwrap import fill
+
+from comlad.config import require
+from comlad_lab.study import Changes, Runner, RunOptions, finish_study
+from comlad_lab.study.shipped import study_file
+from comlad_lab.view.browser import free_page
+from comlad_server.page import write_page
+
+__all__ = ["demo"]
+
+
+def demo(out: Path, rounds: int, seed: int, as_json: bool, has_page: bool) -> None:
+    """Run every method, and write and print the results.
+
+    Raises:
+        ConfigError: An option is out of range, or `out` cannot be written.
+    """
+    require(1 <= rounds < 2**32, "--rounds", rounds, "must be at least 1")
+    study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
+    options = RunOptions(keep_runs=True)
+    if not as_json:
+        text = f"{' '.join(study.text.split())} {rounds} rounds for each method, seed {seed}."
+        print(f"{fill(text, 80)}\n", flush=True)
+    if as_json or not has_page:
+        finish_study(study, options, out, as_json, "comlad demo")
+        return
+    page = free_page()
+    with page.served(None, out):
+        print(f"Watch the runs on {page.url}\n", flush=True)
+        finish_study(study, options, out, as_json, "comlad demo")
+    if runs := Runner(study, out, options).kept_runs():
+        *others, best = runs
+        print(f"the page stays in {write_page(best, *others, out=out)}")

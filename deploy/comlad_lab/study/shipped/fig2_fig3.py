@@ -1,0 +1,252 @@
+"""Figures 2 and 3: the error term (33) of Com-LAD's bound over δ and over d."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from math import comb, log2
+from pathlib import Path
+from typing import Any
+
+from comlad_lab.study.shipped.lad_theory import (
+    Bounds,
+    Parameters,
+    baseline_error,
+    smallest_useful_load,
+)
+
+_PARAMETERS = Parameters(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
+_COMPRESSION = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Fact:
+    """A claim that is checked without training.
+
+    Args:
+        claim: The claim.
+        holds: Whether it holds.
+        measured: The numbers that decide.
+    """
+
+    claim: str
+    holds: bool
+    measured: str
+
+
+@dataclass(frozen=True, slots=True)
+class TheoryFigure:
+    """A figure of a formula.
+
+    Args:
+        key: Such as "fig2".
+        title: Title.
+        setting: Values of the constants.
+        axis: Label of the horizontal axis.
+        symbol: Symbol of its variable.
+        variable: Name of the variable in the CSV file.
+        values: Values of the variable.
+        bounds: The bound at each value.
+        shown: Values that are marked with a dot.
+        facts: The paper's claims.
+        remarks: Our remarks.
+    """
+
+    key: str
+    title: str
+    setting: str
+    axis: str
+    symbol: str
+    variable: str
+    values: Sequence[float]
+    bounds: Sequence[Bounds]
+    shown: Sequence[float]
+    facts: Sequence[Fact]
+    remarks: Sequence[str]
+
+    @property
+    def applies(self) -> str:
+        """Says for which values the theorem with (33) applies."""
+        points = [
+            f"{self.symbol} = {value:g}"
+            for value, bound in zip(self.values, self.bounds, strict=True)
+            if bound.applies
+        ]
+        where = f"only at {', '.join(points)}" if points else "nowhere in this figure"
+        return f"The theorem requires √(κ κ₂) < 1/N, which holds {where}"
+
+
+def fig2() -> TheoryFigure:
+    """The error term over δ, for d = 5."""
+    values = [step / 20 for step in range(101)]
+    bounds = [Bounds(replace(_PARAMETERS, delta=value)) for value in values]
+    errors = [bound.error_order() for bound in bounds]
+    holds = _increases(errors)
+    return TheoryFigure(
+        key="fig2",
+        title="The error term grows with the strength of compression"
+        if holds
+        else "The error term over the strength of compression",
+        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
+        axis="δ of the compressor (Definition 2)",
+        symbol="δ",
+        variable="delta",
+        values=values,
+        bounds=bounds,
+        shown=[0, 0.5, 1, 2, 3, 4, 5],
+        facts=[
+            Fact(
+                "The error term falls with δ",
+                holds,
+                f"{errors[-1]:.4g} at δ = {values[-1]:g}, {errors[10]:.4g} at "
+                f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; monotone: {_yes(holds)}",
+            ),
+            _overhead(),
+        ],
+        remarks=[
+            "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
+            f"only for δ below {_feasible_delta():.3g}. For other δ nothing is proven, which does "
+            "not mean that training fails."
+        ],
+    )
+
+
+def fig3() -> TheoryFigure:
+    """The error term over d, for δ = 0.5."""
+    parameters = replace(_PARAMETERS, delta=_COMPRESSION)
+    loads = list(range(1, parameters.devices + 1))
+    bounds = [Bounds(replace(parameters, load=load)) for load in loads]
+    errors = [bound.error_order() for bound in bounds]
+    holds = _increases(errors[::-1])
+    feasible = sum(bound.applies for bound in bounds)
+    least = bounds[-1]
+    return TheoryFigure(
+        key="fig3",
+        title="The error term falls with redundancy" if holds else "The error term over redundancy",
+        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
+        axis="d, gradients that each device computes",
+        symbol="d",
+        variable="load",
+        values=loads,
+        bounds=bounds,
+        shown=[1, 5, 10, 20, 50, 100],
+        facts=[
+            Fact(
+                "The error term falls with d",
+                holds,
+                f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
+                f"{errors[-1]:.4g} at d = 100; monotone: {_yes(holds)}",
+            ),
+            _threshold(),
+            _vanishes(),
+        ],
+        remarks=[
+            "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
+            f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
+            f"{_root(least):.4f} and 1/N = {1 / parameters.devices:g}. For the others nothing is "
+            "proven, which does not mean that training fails.",
+            "With δ > 0 the error term does not vanish at d = N. That it falls like 1/√d is a "
+            "property of the bound: the exact compression error, "
+            "δ(‖µ‖² + (N − d)/(d(N − 1)) V), is at least δ‖µ‖² for every d.",
+        ],
+    )
+
+
+def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
+    """The lines of the CSV file."""
+    return [
+        {
+            figure.variable: value,
+            "kappa1": bound.constants[0],
+            "kappa2": bound.constants[1],
+            "error": bound.error_order(),
+            "sqrt_kappa_kappa2": _root(bound),
+            "theorem_applies": bound.applies,
+        }
+        for value, bound in zip(figure.values, figure.bounds, strict=True)
+    ]
+
+
+def draw_theory(path: Path, figure: TheoryFigure) -> None:
+    """Draw the error term, with numbers at some points. Needs matplotlib."""
+    from comlad_lab.figures import COLOURS, drawing
+
+    with drawing(path, (7.2, 3.8)) as canvas:
+        axes = canvas.subplots()
+        errors = [bound.error_order() for bound in figure.bounds]
+        colour = COLOURS[3]
+        below = -13 if errors[-1] > errors[0] else 5  # labels on the concave side
+        axes.plot(figure.values, errors, color=colour, linewidth=1.8)
+        for value, error in zip(figure.values, errors, strict=True):
+            if value in figure.shown:
+                axes.plot(value, error, "o", color=colour, markersize=5, clip_on=False)
+                offset = (5, below)
+                axes.annotate(
+                    f"{error:.0f}", (value, error), offset, textcoords="offset points", color=colour
+                )
+        axes.set_xlabel(figure.axis)
+        axes.set_ylabel("error term (33), κ₁√κ / √κ₂")
+        axes.set_ylim(0, None)
+        axes.set_xlim(0, max(figure.values))
+
+
+def _overhead() -> Fact:
+    """Bits per vector over δ; random sparsification has δ = Q/Q̂ − 1."""
+    bits = {kept: 32 * kept + log2(comb(100, kept)) for kept in (100, 50, 25, 20)}
+    return Fact(
+        "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
+        _increases(list(reversed(bits.values()))),
+        "Q = 100, float32 values, entropy of the indices: "
+        + ", ".join(f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()),
+    )
+
+
+def _threshold() -> Fact:
+    """The load from which LAD is better than without redundancy, by (35) and (36)."""
+    helped = [
+        load
+        for load in range(1, 101)
+        if Bounds(replace(_PARAMETERS, load=load)).simplified_error() < baseline_error(_PARAMETERS)
+    ]
+    return Fact(
+        "Without compression the error of LAD, (35), is below that of robust aggregation without "
+        "redundancy, (36), for d ≥ 3",
+        helped == list(range(3, 101)),
+        f"(35) < (36) from d = {helped[0]}; the formula gives d ≥ "
+        f"{smallest_useful_load(_PARAMETERS):.4g}",
+    )
+
+
+def _vanishes() -> Fact:
+    simplified = [
+        Bounds(replace(_PARAMETERS, load=load)).simplified_error() for load in range(1, 101)
+    ]
+    return Fact(
+        "Without compression the error of LAD, (35), falls with d and vanishes at d = N",
+        _increases(simplified[::-1]) and simplified[-1] == 0,
+        f"{simplified[0]:.4g} at d = 1, {simplified[19]:.4g} at d = 20, {simplified[-1]:g} at "
+        "d = 100",
+    )
+
+
+def _feasible_delta() -> float:
+    """Largest δ for which the theorem applies at d = 5, by bisection."""
+    low, high = 0.0, 1.0
+    for _ in range(60):
+        middle = (low + high) / 2
+        if Bounds(replace(_PARAMETERS, delta=middle)).applies:
+            low = middle
+        else:
+            high = middle
+    return low
+
+
+def _root(bound: Bounds) -> float:
+    return 1 / bound.parameters.devices - bound.margin
+
+
+def _increases(values: Sequence[float]) -> bool:
+    return all(first < second for first, second in pairwise(values))
+
+
+def _yes(holds: bool) -> str:
+    return "yes" if holds else "no"

@@ -1,0 +1,101 @@
+"""The data of five hospitals, the rule with which one trains alone, and what is claimed."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache, partial
+from itertools import product
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation import Context
+from comlad.config import require
+from comlad.datasets import Data, SampleData, Samples, read_samples
+from comlad_lab.study import Claim, Comparison, Results
+
+__all__ = ["Alone", "claims", "held_out"]
+
+_HOSPITALS = 5
+_HELD_OUT = 228
+_SPLITS = 100  # the largest number of seeds
+
+# α of the Dirichlet distribution: how the numbers of samples and of each class differ.
+_ALPHAS = {"uneven": 1.0, "specialised": 0.3}
+
+Pair = tuple[NDArray[Any], NDArray[Any]]
+
+
+@cache
+def _samples() -> Samples:
+    """The training samples, with the held-out ones as test set; the same ones for every seed."""
+    samples = read_samples("breast-cancer")
+    order = np.random.default_rng(0).permutation(len(samples.labels))
+    test, train = order[:_HELD_OUT], order[_HELD_OUT:]
+    features, labels = samples.features, samples.labels
+    return Samples(features[train], labels[train], test=(features[test], labels[test]))
+
+
+@cache
+def _split(kind: str, seed: int) -> Data:
+    alpha = _ALPHAS[kind]
+    problem = SampleData(data="breast-cancer", split="dirichlet", alpha=alpha, standardise=False)
+    return problem.split_into(_HOSPITALS, seed, _samples())
+
+
+def held_out() -> Pair:
+    """The samples of the server."""
+    test = _samples().test
+    assert test is not None
+    return test
+
+
+def _hospital(kind: str, device: int, seed: int) -> Pair:
+    """The samples of a hospital."""
+    train = _split(kind, seed).train
+    end = int(train["sizes"][: device + 1].sum())
+    own = slice(end - int(train["sizes"][device]), end)
+    return train["features"][own], train["labels"][own]
+
+
+# One for each name that the study's key `data` can have; functions of data take no arguments.
+for _place in product(_ALPHAS, range(_HOSPITALS), range(_SPLITS)):
+    globals()["{}_{}_{}".format(*_place)] = partial(_hospital, *_place)
+
+
+@dataclass(frozen=True)
+class Alone:
+    """The vector of one device, as if it trained without the others.
+
+    Args:
+        device: Its id.
+    """
+
+    device: int
+
+    def check(self, n: int, f: int) -> None:
+        require(0 <= self.device < n, "device", self.device, f"must be one of {n} devices")
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+        vector: NDArray[np.float64] = vectors[self.device].astype(np.float64)
+        return vector
+
+
+def claims(results: Results) -> Iterator[Claim]:
+    """Compare the common model of the robust rule with those of the honest hospitals alone."""
+    accuracy = results.each("accuracy")
+    alone = [accuracy[f"hospital {device} alone"] for device in range(_HOSPITALS)]
+    for label, case, honest in (
+        ("no attack", "Without an attack", _HOSPITALS),
+        ("sign flip", "If one hospital flips signs", _HOSPITALS - 1),
+        ("ALIE", "If one hospital mounts ALIE", _HOSPITALS - 1),
+    ):
+        common = accuracy[f"{label}, robust rule"]
+        for which, reached in (
+            ("average", np.mean(alone[:honest], axis=0)),
+            ("best", np.max(alone[:honest], axis=0)),  # another one with each seed
+        ):
+            yield Claim(
+                f"{case}, the common model is better than the {which} honest hospital alone",
+                Comparison("accuracy alone − together", reached - common, 0.0),
+            )

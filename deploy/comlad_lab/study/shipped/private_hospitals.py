@@ -1,0 +1,22 @@
+"""The claims of private-hospitals.toml."""
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from comlad_lab.study import Claim, Comparison, Results
+
+__all__ = ["claims"]
+
+
+def claims(results: Results) -> Iterator[Claim]:
+    """Compare the common model with noise with the average honest hospital alone, without noise."""
+    accuracy = results.each("accuracy")
+    alone = [accuracy[f"hospital {device} alone, no noise"] for device in range(5)]
+    for epsilon in (8, 4, 2):
+        for label, case, honest in (("no attack", "", 5), ("sign flip", " if one flips signs", 4)):
+            loss = np.mean(alone[:honest], axis=0) - accuracy[f"{label}, ε = {epsilon}"]
+            yield Claim(
+                f"ε = {epsilon}: together is better than alone{case}",
+                Comparison("accuracy alone − together", loss, 0.0),
+            )

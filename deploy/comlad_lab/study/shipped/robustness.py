@@ -1,0 +1,59 @@
+"""The claims of robustness.toml."""
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad_lab.study import Claim, Comparison, Results
+
+_UNEVEN = "α = 0.1"
+
+
+def claims(results: Results) -> Iterator[Claim]:
+    """Published results on heterogeneous data, and the gain of the search."""
+    accuracy, axes = results.each("accuracy"), results.study.axes
+
+    def worst(rule: str, attacks: Iterable[str]) -> NDArray[np.float64]:
+        return min((accuracy[_UNEVEN, rule, x] for x in attacks), key=lambda x: x.mean())
+
+    def weaker(rule: str, other: str, attack: str | None = None) -> Comparison:
+        attacks = [attack] if attack else [*axes["attack"]]
+        return Comparison(f"{rule} / {other}", worst(rule, attacks) / worst(other, attacks))
+
+    krum, mean = (accuracy[_UNEVEN, rule, "no attack"] for rule in ("krum", "mean"))
+    yield Claim(
+        f"With {_UNEVEN} Krum fails even without an attack (Karimireddy et al., ICLR 2022)",
+        Comparison("krum / mean", krum / mean, 0.75),
+    )
+    yield Claim(
+        "There NNM helps under the best default attack (Allouah et al., AISTATS 2023)",
+        *(weaker(rule, f"nnm + {rule}", "best default") for rule in ("krum", "trimmed-mean")),
+    )
+    yield Claim(
+        "There NNM helps under the strongest attack, too",
+        *(weaker(rule, f"nnm + {rule}") for rule in ("krum", "trimmed-mean")),
+    )
+    yield Claim(
+        "There redundancy alone helps under the strongest attack",
+        weaker("nnm + trimmed-mean", "d = 3, fixed: nnm + trimmed-mean"),
+    )
+    yield Claim(
+        "So does LAD: redundancy, and other subsets in every round",
+        *(weaker(rule, f"LAD, d = 3: {rule}") for rule in ("trimmed-mean", "nnm + trimmed-mean")),
+    )
+    for data in axes["data"]:
+        changes = [
+            Comparison(
+                rule, accuracy[data, rule, "searched"] - accuracy[data, rule, "best default"]
+            )
+            for rule in axes["rule"]
+        ]
+        stronger = sum(change.mean < -change.error for change in changes)
+        milder = sum(change.mean > change.error for change in changes)
+        yield Claim(
+            f"{data}: the search beats the best default in the mean over the rules. It is stronger "
+            f"by more than the standard error against {stronger} of {len(changes)}, "
+            f"weaker against {milder}",
+            Comparison("change of accuracy", np.mean([x.values for x in changes], axis=0), 0),
+        )

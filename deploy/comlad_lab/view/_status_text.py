@@ -1,0 +1,178 @@
+"""The status of a running server as a line of text, or as a live table, which needs rich."""
+
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from comlad.config import EXPIRY_WARNING_S
+from comlad.runs import RunState, RunStatus, device_table
+from comlad_lab.text import describe_layers, readable_bytes
+
+if TYPE_CHECKING:  # rich is part of the extra `lab`
+    from rich.console import RenderableType
+
+_STATE_COLOURS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
+_CONNECTION_COLOURS = {"online": "green", "late": "yellow", "offline": "red", "out": "red"}
+_FAULT_NAMES = {
+    "stranger": "rejected connections",
+    "cut_off": "closed connections",
+    "repeated": "extended rounds",
+}
+# The head of `status_table`, the headings and sums of the devices, and the line of the cursor.
+_OTHER_LINES = 7
+
+# Called with each status, and with None when the connection is lost.
+Show = Callable[[RunStatus | None], None]
+
+
+def status_line(status: RunStatus) -> str:
+    """The run in one line, with its late devices and the one with most faults."""
+    layer = "tcp" if "tcp" in status.bytes["up"] else "message"
+    up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
+    parts = [
+        f"{status.name}: {status.state}, {_progress_text(status)}",
+        *_metrics(status),
+        f"up {up}, down {down} ({layer})",
+        _connected_text(status),
+    ]
+    if claimed := _claimed_text(status):
+        parts.append(claimed)
+    if late := [str(device.device) for device in status.devices if device.late]:
+        more = f" and {len(late) - 10} more" if len(late) > 10 else ""
+        parts.append(f"late: {', '.join(late[:10])}{more}")
+    parts += _caught_texts(status)
+    if faulty := [device for device in status.devices if device.reason and not device.caught]:
+        worst = max(faulty, key=lambda device: device.rejected + device.stray)
+        parts.append(f"most faults: device {worst.device}, {worst.reason}")
+    if certificates := _expiring_text(status):
+        parts.append(certificates)
+    if status.reason:
+        parts.append(status.reason)
+    return "; ".join(parts)
+
+
+@contextmanager
+def live_table(once: bool) -> Iterator[Show]:
+    """Yield a function that shows a status in place of the one before.
+
+    Args:
+        once: There will be only one status: print it with all devices, however many lines it takes.
+    """
+    from rich.console import Console
+    from rich.live import Live
+
+    console = Console()
+    last: RunStatus | None = None
+
+    def show(status: RunStatus | None) -> None:
+        nonlocal last
+        if status is None and last is not None:
+            status = last._replace(reason="connection to the server lost; trying again")
+        if (last := status) is not None:
+            height = sys.maxsize if once else console.height
+            live.update(status_table(last, height, console.width), refresh=not once)
+
+    with Live(console=console, auto_refresh=False) as live, ExitStack() as stack:
+        # Live has replaced sys.stderr by a stream whose lines the next table does not overwrite.
+        for handler in logging.getLogger().handlers:
+            if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stderr__:
+                stack.callback(handler.setStream, handler.stream)
+                handler.setStream(sys.stderr)
+        yield show
+
+
+def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
+    """The run, its bytes and its devices, in fewer than `height` lines of `width` characters."""
+    from rich.console import Group
+    from rich.progress_bar import ProgressBar
+    from rich.table import Table
+    from rich.text import Text
+
+    head = Table.grid(padding=(0, 2))
+    head.add_row(
+        Text(status.name, style="bold"),
+        Text(status.state, style=_STATE_COLOURS.get(status.state, "")),
+        ProgressBar(max(status.rounds, 1), status.closed_rounds, width=20),
+        Text(_progress_text(status)),
+        Text(_time_left(status)),
+    )
+    faults = [f"{name}: {n}" for kind, name in _FAULT_NAMES.items() if (n := status.faults[kind])]
+    lines = [
+        Text("   ".join(_metrics(status))),
+        *(Text(text, "yellow") for text in (_expiring_text(status), status.reason) if text),
+        *(Text(text, "red", no_wrap=True) for text in _caught_texts(status)),
+        Text(),
+        *(Text(f"{way:<6}{describe_layers(layers)}") for way, layers in status.bytes.items()),
+        Text(),
+        Text("; ".join(filter(None, [_connected_text(status), _claimed_text(status), *faults]))),
+    ]
+    table = device_table(
+        status,
+        ["state", "replies", "bytes", "claimed", "measured", "reason"],
+        limit=max(height - _OTHER_LINES - len(lines), 1),
+        width=width,
+    )
+    rows = Text("\n".join(table[2:]))
+    for connection, colour in _CONNECTION_COLOURS.items():
+        rows.highlight_words([f"  {connection}  "], colour)
+    return Group(head, *lines, Text("\n".join(table[:2]), "dim"), rows)
+
+
+def _time_left(status: RunStatus) -> str:
+    """Estimate from the current speed."""
+    if not status.rounds_per_second or status.state is not RunState.TRAINING:
+        return ""
+    seconds = (status.rounds - status.closed_rounds) / status.rounds_per_second
+    return f"{seconds:.0f} s left" if seconds < 100 else f"{seconds / 60:.0f} min left"
+
+
+def _progress_text(status: RunStatus) -> str:
+    return f"round {status.closed_rounds} of {status.rounds}"
+
+
+def _metrics(status: RunStatus) -> list[str]:
+    """Loss, accuracy, speed and newest checkpoint, as far as the server has sent them."""
+    parts = []
+    if status.loss is not None:
+        parts.append(f"loss {status.loss:.6g}")
+    if status.accuracy is not None:
+        parts.append(f"accuracy {status.accuracy:.4f}")
+    if status.rounds_per_second is not None:
+        parts.append(f"{status.rounds_per_second:.1f} rounds/s")
+    if status.checkpoint_round is not None:
+        parts.append(f"checkpoint at round {status.checkpoint_round}")
+    return parts
+
+
+def _connected_text(status: RunStatus) -> str:
+    return f"{status.connected} of {len(status.devices)} devices connected"
+
+
+def _caught_texts(status: RunStatus) -> list[str]:
+    """A sentence for each of the first devices that audits have excluded."""
+    texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
+    return texts if len(texts) <= 4 else [*texts[:3], f"{len(texts) - 3} more devices are out"]
+
+
+def _claimed_text(status: RunStatus) -> str:
+    """The range of the metrics that devices claim; empty if none does."""
+    for name in ("accuracy", "loss"):
+        claims = [device.claimed.get(name) for device in status.devices]
+        if values := [claim for claim in claims if claim is not None]:
+            return f"devices claim {name} {min(values):.4g} to {max(values):.4g}"
+    return ""
+
+
+def _expiring_text(status: RunStatus) -> str:
+    """Which certificates end within 14 days, the first ones first; empty if none does."""
+    soon = time.time() + EXPIRY_WARNING_S
+    ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
+    if not ends:
+        return ""
+    shown = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends[:3]]
+    more = f" and {len(ends) - 3} more" if len(ends) > 3 else ""
+    return f"certificates expire: {', '.join(shown)}{more}"

@@ -1,0 +1,177 @@
+"""`comlad report`: read a finished run, repeat it if requested, and write tables and its page."""
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from io import StringIO
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rich.console import Console
+
+from comlad.config import require, write_ids
+from comlad.errors import ComladError, ConfigError
+from comlad.runs import RoundRecord, RunReader, RunStatus, device_table, printable, reading
+from comlad_deploy.files import write_text
+from comlad_lab.replay import Replay, replay_run
+from comlad_lab.tables import Table
+from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
+from comlad_server.page import write_page
+
+__all__ = ["report"]
+
+_POLL_S = 0.2
+_MAX_DEVICES = 100
+_SECRET = "cannot be repeated: its noise is secret"
+# In report.json and in report.txt: a Byzantine device can cause any number of different reasons.
+_MAX_REASONS, _PRINTED_REASONS = 50, 12
+
+
+class _Reason(NamedTuple):
+    """The replies of a device that were rejected, or stray, for the same reason."""
+
+    device: int
+    kind: str  # "rejected" or "stray"
+    reason: str
+    times: int
+    rounds: tuple[int, int]  # the first and the last
+
+
+class DifferentModelError(ComladError):
+    """The repeated run gave a different model."""
+
+
+def report(
+    directory: Path,
+    out: Path | None = None,
+    *,
+    wait_s: float = 0.0,
+    replay: bool = False,
+    data: str | None = None,
+    as_json: bool = False,
+) -> None:
+    """Write report.txt, report.json and page.html of the run in a directory.
+
+    Args:
+        out: Where the files go; None: the run's directory.
+        wait_s: How long to wait for the run to end.
+        replay: Repeat the run in this process and compare the models.
+        data: The devices' own data for that, as in `with_device_data`.
+        as_json: Print report.json instead of report.txt.
+
+    Raises:
+        ConfigError: The directory has no finished run, an option is out of range, or the files
+            cannot be written.
+        DifferentModelError: The repeated run gave another model.
+    """
+    require(wait_s >= 0, "--wait", wait_s, "must be a number of seconds from 0")
+    end = time.monotonic() + wait_s
+    while not (directory / "summary.json").exists() and time.monotonic() < end:
+        time.sleep(_POLL_S)
+    if not (directory / "rounds.jsonl").exists():
+        raise ConfigError(f"{directory}: must be the directory of a run")
+    run, out = RunReader(directory), out or directory
+    reasons = _count_reasons(run.read())
+    summary, status = run.ended(), run.status()
+    is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
+    repeated = replay_run(run, data) if replay and not is_secret else None
+    outcome = _SECRET if repeated is None else _describe_replay(repeated)
+    with reading(directory / "summary.json"):
+        text = _text(summary, status, reasons, outcome if replay else None)
+    write_text(out / "report.txt", text)
+    page = write_page(directory, out=out)
+    contents = {
+        "name": status.name,
+        "directory": str(directory),
+        **summary,
+        "by_device": status.to_json()["devices"],
+        "reasons": [reason._asdict() for reason in reasons],
+        **({} if repeated is None else {"replay": asdict(repeated)}),
+        **({"replay": {"equal": None, "reason": _SECRET}} if replay and is_secret else {}),
+        "page": str(page),
+    }
+    encoded = json.dumps(contents, indent=2)
+    write_text(out / "report.json", encoded + "\n")
+    print(encoded if as_json else f"{text}\n{page}")
+    if repeated is not None and not repeated.equal:
+        raise DifferentModelError(f"{directory}: the run in one process gave another model")
+
+
+def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
+    """The most frequent reasons, in this order."""
+    rounds = defaultdict[tuple[int, str, str], list[int]](list)
+    for record in records:
+        for device, reason in record.attendance.rejected.items():
+            rounds[device, "rejected", reason].append(record.round)
+        for device, reason in record.stray:
+            rounds[device, "stray", reason].append(record.round)
+    reasons = [_Reason(*key, len(when), (when[0], when[-1])) for key, when in rounds.items()]
+    return sorted(reasons, key=lambda reason: -reason.times)[:_MAX_REASONS]
+
+
+def _text(
+    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[_Reason], replay: str | None
+) -> str:
+    """The contents of report.txt."""
+    stream = StringIO()
+    console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
+    show = partial(print, sep="\n", file=stream)
+    show(describe_outcome(summary), f"  model     sha256 {summary['model_sha256']}")
+    show("" if replay is None else f"  replay    {replay}\n")
+    _bytes_table(summary).print(console)
+    byzantine = summary.get("configured_byzantine", ())
+    table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)
+    show("", *table(["replies", "layers"]))
+    if byzantine:
+        show("* configured as Byzantine")
+    if any(device.claimed for device in status.devices):
+        show("", "claimed by the devices, not verified:", *table(["claimed"])[1:])
+    show("", f"faults: {describe_faults(summary['faults'])}")
+    if reasons:
+        _reasons_table(reasons[:_PRINTED_REASONS]).print(console)
+    return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
+
+
+def _describe_replay(replay: Replay) -> str:
+    text = "in one process, without a network"
+    if replay.absences:
+        text += f", without the {replay.absences} replies that were missing or rejected"
+    if replay.equal:
+        return f"{text}: the same model, bit for bit"
+    text += f": A DIFFERENT MODEL, sha256 {replay.model_sha256}"
+    if replay.decoding:
+        text += f"; {replay.decoding}"
+    if replay.changed_data:
+        devices = write_ids(replay.changed_data)
+        text += f"; during the run, devices {devices} had other numbers of samples than now"
+    return text
+
+
+def _bytes_table(summary: Mapping[str, Any]) -> Table:
+    """Bytes of all devices by layer and direction: in total, and per round and device."""
+    divisor = summary["rounds"] * devices_in_a_round(summary)
+    setup = summary.get("setup", {})
+    rows = []
+    for layer in summary["bytes"]["up"]:
+        row = [layer]
+        for direction in ("up", "down"):
+            count = summary["bytes"][direction][layer]
+            row += [f"{count:,}", f"{count / divisor:,.0f}" if divisor else "–"]
+        for direction in ("up", "down"):
+            joining = setup.get(direction, {}).get(layer)
+            row.append("–" if joining is None else f"{joining:,}")
+        rows.append(row)
+    headings = ["\nlayer", "up:\ntotal", "per round\nand device"]
+    headings += ["down:\ntotal", "per round\nand device", "joining:\nup", "\ndown"]
+    return Table(headings, rows)
+
+
+def _reasons_table(reasons: Iterable[_Reason]) -> Table:
+    rows = []
+    for device, kind, reason, times, (first, last) in reasons:
+        rounds = f"{first}" if first == last else f"{first}–{last}"
+        rows.append([f"{kind}: {printable(reason)}", str(device), str(times), rounds])
+    return Table(["reason", "device", "times", "rounds"], rows)

@@ -1,0 +1,140 @@
+"""`comlad watch`: follow the status of a running server."""
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from comlad.config import WATCHER, check_address, is_loopback, read_keys
+from comlad.errors import ComladError, ConfigError
+from comlad.runs import RunState, RunStatus
+from comlad.v1 import watch_pb2 as pb
+from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
+from comlad_lab.view._status_text import Show, live_table, status_line
+
+__all__ = ["WatchError", "watch"]
+
+_METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
+# Without STOPPED: another server may resume a stopped run.
+_FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
+_ONCE_TIMEOUT_S = 5.0
+_LINE_INTERVAL_S = 2.0
+
+
+class WatchError(ComladError):
+    """The server does not answer or refuses the watcher, or the watched run has failed."""
+
+
+def watch(
+    server: str,
+    keys: Path | None = None,
+    *,
+    insecure: bool = False,
+    once: bool = False,
+    as_json: bool = False,
+) -> None:
+    """Show the status of a run until it ends; waits for a server that is not there yet.
+
+    Args:
+        server: HOST:PORT.
+        keys: Directory of the watcher's key, or of all keys; None: no TLS.
+        insecure: Allow a connection without TLS to another machine.
+        once: Show one status and return.
+        as_json: Print each status as a JSON object on a line of its own.
+
+    Raises:
+        ConfigError: The options contradict each other.
+        WatchError: The server refuses, does not answer to `once`, or the run failed.
+    """
+    check_address("watch", server)
+    if keys is not None and insecure:
+        raise ConfigError("--insecure: must not be combined with --keys")
+    if keys is None and not insecure and not is_loopback(server):
+        raise ConfigError(
+            f"{server}: needs --keys DIR, or --insecure if the whole network is trusted; only "
+            "servers on this machine need neither"
+        )
+    keys = None if keys is None else read_keys(keys, WATCHER).directory
+    with _display(as_json, once) as show:
+        last = asyncio.run(_follow(server, keys, show, once=once))
+    if last.state == RunState.FAILED and not once:
+        raise WatchError(f"the run failed: {last.reason}")
+
+
+async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> RunStatus:
+    """Show each status until the run ends, and return the last one; reconnects if necessary."""
+    timeout_s = _ONCE_TIMEOUT_S if once else None
+    connector = Connector(server, keys, timeout_s)
+    while True:
+        reason = "it has ended the call"
+        try:
+            async with connector.connected() as channel:
+                call = channel.unary_stream(
+                    _METHOD, pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
+                )
+                async for response in call(pb.WatchRequest(), timeout=timeout_s):
+                    connector.admitted()
+                    show(status := _read_status(response))
+                    if once or status.state in _FINAL_STATES:
+                        return status
+        except ServerRefusedError as error:
+            raise WatchError(f"the server at {server} refused: {error}") from error
+        except NoServerError as error:
+            raise WatchError(str(error)) from error
+        except grpc.aio.AioRpcError as error:
+            if once or not is_transient(error):
+                raise WatchError(
+                    f"the server at {server} refused: {error.code().name}: {error.details()}"
+                ) from error
+            reason = str(error.details())
+        if once:
+            raise WatchError(f"the server at {server} is shutting down")
+        show(None)
+        connector.failed(reason)
+
+
+def _read_status(response: pb.WatchResponse) -> RunStatus:
+    try:
+        return RunStatus.from_json(json.loads(response.json))
+    except (KeyError, TypeError, ValueError) as error:
+        raise WatchError("unknown status: the server must have this version of comlad") from error
+
+
+@contextmanager
+def _display(as_json: bool, once: bool) -> Iterator[Show]:
+    """Yield the function that shows each status."""
+    if as_json:
+        yield _print_json
+    elif sys.stdout.isatty() and find_spec("rich"):
+        with live_table(once) as show:
+            yield show
+    else:
+        yield LinePrinter().show
+
+
+def _print_json(status: RunStatus | None) -> None:
+    if status is not None:
+        print(json.dumps(status.to_json()), flush=True)
+
+
+class LinePrinter:
+    """Print a status line when the run's state changes, and otherwise every two seconds."""
+
+    def __init__(self) -> None:
+        self._printed_s = -_LINE_INTERVAL_S
+        self._state: RunState | None = None
+
+    def show(self, status: RunStatus | None) -> None:
+        now = time.monotonic()
+        if status is None:  # the log tells of the lost connection
+            self._state = None
+        elif status.state != self._state or now - self._printed_s >= _LINE_INTERVAL_S:
+            self._printed_s, self._state = now, status.state
+            print(status_line(status), flush=True)

@@ -1,0 +1,379 @@
+"""What an attack knows of a round, and what happens to its message."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from samples import dense, dense_payload, first_plan, permutation_of, small, sparse_payload
+
+from comlad.attacks import Attack, View
+from comlad.coding import Cyclic
+from comlad.compression import Identity, Payload
+from comlad.engine import (
+    Assignment,
+    DeviceGroup,
+    DeviceStates,
+    LastAccepted,
+    ServerState,
+    device_messages,
+    local_group,
+    plan_round,
+    states_after_round,
+)
+from comlad.errors import AttackError, ConfigError
+from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
+from comlad.experiment import Prepared
+
+
+@dataclass(frozen=True)
+class Recorder:
+    """An attack that records its views and always sends the same message."""
+
+    message: Any = None
+    views: list[View] = field(default_factory=list)
+
+    def __call__(self, view: View) -> Any:
+        self.views.append(view)
+        return self.message
+
+
+@dataclass(frozen=True)
+class OmniscientRecorder(Recorder):
+    uses_honest_vectors: ClassVar[bool] = True
+
+
+@dataclass(frozen=True)
+class StatefulRecorder(Recorder):
+    """Its state has an entry for each round."""
+
+    def next_state(self, view: View) -> StateVectors:
+        return {**view.state, f"round {view.round}": np.array([float(view.device)])}
+
+
+@dataclass(frozen=True)
+class CountingEstimator(Plain):
+    """Its state is the number of messages sent."""
+
+    state_size: ClassVar[StateSize] = StateSize(device=1)
+
+    def commit(
+        self, residual: NDArray[np.float64], decoded: NDArray[np.float64], state: StateVectors
+    ) -> StateVectors:
+        return {"sent": state.get("sent", np.zeros(1)) + 1}
+
+
+def group_with(attack: Attack, *assignments: str) -> DeviceGroup:
+    """Five devices in a process, of which device 3 is Byzantine; nothing is compressed."""
+    assignments = assignments or ("devices.byzantine=[3]",)
+    return replace(local_group(small(*assignments)), compressor=Identity(), attack=attack)
+
+
+def part_of(group: DeviceGroup, devices: Sequence[int]) -> DeviceGroup:
+    """The group of some of the devices, in a process of their own."""
+    keys = tuple(group.keys[device] for device in devices)
+    return replace(group, devices=tuple(devices), keys=keys)
+
+
+def assignment(round: int = 0, prepared: Prepared | None = None) -> Assignment:
+    """What a process of all five devices is sent."""
+    prepared = small() if prepared is None else prepared
+    return plan_round(prepared, ServerState(round, np.zeros(6))).assignment_for(range(5))
+
+
+class TestView:
+    def test_has_what_the_device_was_sent(self) -> None:
+        attack = Recorder(np.ones(6))
+        plan = plan_round(small(), ServerState(9, np.arange(6.0)))
+
+        device_messages(group_with(attack), plan.assignment_for(range(5)), {})
+
+        (view,) = attack.views
+        assert (view.round, view.device, view.task) == (9, 3, int(plan.tasks[3]))
+        assert view.device_count == 5
+        assert view.model.tobytes() == plan.model.tobytes()
+        assert view.permutation is not None
+        assert view.permutation.tolist() == permutation_of(plan).tolist()
+        assert view.coding == Cyclic(2)
+        assert view.compressor == Identity()
+        assert view.state == {}
+
+    def test_has_the_permutation_only_if_it_is_sent_or_the_secrets_are_known(self) -> None:
+        attack = Recorder(np.ones(6))
+        group = group_with(attack, "devices.byzantine=[3]", "downlink.permutation=own")
+        alone = part_of(group, [3])
+        plan = first_plan(small("downlink.permutation=own"))
+
+        for group in (alone, replace(alone, secrets=None)):
+            device_messages(group, plan.assignment_for([3]), {})
+
+        informed, uninformed = attack.views
+        assert informed.permutation is not None
+        assert informed.permutation.tolist() == permutation_of(first_plan(small())).tolist()
+        assert uninformed.permutation is None
+        with pytest.raises(ConfigError, match="needs the subsets of other devices"):
+            uninformed.coded_gradient(uninformed.task + 1)
+
+    def test_computes_the_honest_vector(self) -> None:
+        attack = Recorder(np.ones(6))
+        device_messages(group_with(attack), assignment(), {})
+        (view,) = attack.views
+
+        assert view.coded_gradient(view.task).tobytes() == view.honest.tobytes()
+
+    def test_compresses_as_the_device_does(self) -> None:
+        attack, prepared = Recorder(np.ones(6)), small("devices.byzantine=[3]")
+        group = replace(local_group(prepared), attack=attack)
+        sent, _ = device_messages(group, assignment(), {})
+        (view,) = attack.views
+
+        assert sent[3] is not None
+        for _ in range(2):
+            assert dense(view.compress(np.ones(6))).tobytes() == dense(sent[3]).tobytes()
+
+
+class TestMessages:
+    def sent(self, message: Any) -> Sequence[Payload | None]:
+        payloads, _ = device_messages(group_with(Recorder(message)), assignment(), {})
+        return payloads
+
+    def test_may_be_vectors(self) -> None:
+        payload = self.sent(np.ones(6))[3]
+
+        assert payload is not None
+        assert dense(payload).tolist() == [1.0] * 6
+
+    def test_may_be_payloads(self) -> None:
+        payload = sparse_payload(6, np.array([5]), np.ones(1, np.float32))
+
+        assert self.sent(payload)[3] is payload
+
+    def test_may_be_missing(self) -> None:
+        assert [payload is None for payload in self.sent(None)] == [False] * 3 + [True, False]
+
+    @pytest.mark.parametrize("shape", [(5,), (7,), (6, 1), ()])
+    def test_must_have_the_right_length(self, shape: tuple[int, ...]) -> None:
+        with pytest.raises(AttackError, match=r"^device 3 failed: ") as caught:
+            self.sent(np.ones(shape))
+
+        assert str(caught.value).endswith(f"returned shape {shape}: must be (6,)")
+
+
+class TestStatesOfAttacks:
+    def test_are_passed_to_the_next_round(self) -> None:
+        attack = StatefulRecorder(np.ones(6))
+        group = group_with(attack)
+        states: DeviceStates = {}
+
+        for round in range(3):
+            _, states = device_messages(group, assignment(round), states)
+
+        expected = [[], ["round 0"], ["round 0", "round 1"]]
+        assert [sorted(view.state) for view in attack.views] == expected
+
+    def test_are_updated_in_every_round_of_a_device_that_may_become_byzantine(self) -> None:
+        attack = StatefulRecorder(np.ones(6))
+        group = group_with(attack, "devices.byzantine=2", "devices.redraw=true")
+        states: DeviceStates = {}
+
+        for round in range(4):
+            _, states = device_messages(group, assignment(round), states)
+
+        assert len(attack.views) == 4 * 2
+        for device in range(5):
+            state = states[device].attack
+            assert sorted(state) == [f"round {round}" for round in range(4)]
+            assert {int(array[0]) for array in state.values()} == {device}
+
+    def test_do_not_exist_for_honest_devices(self) -> None:
+        _, states = device_messages(group_with(StatefulRecorder(np.ones(6))), assignment(), {})
+
+        assert {device: len(state.attack) for device, state in states.items()} == {3: 1}
+
+    def test_are_apart_from_those_of_estimators(self) -> None:
+        attack = StatefulRecorder(np.ones(6))
+        group = replace(group_with(attack), estimator=CountingEstimator())
+
+        _, states = device_messages(group, assignment(0), {})
+        _, states = device_messages(group, assignment(1), states)
+
+        assert states[3].estimator["sent"].tolist() == [2.0]
+        assert sorted(states[3].attack) == ["round 0", "round 1"]
+
+
+class TestEstimatorsOfByzantineDevices:
+    """They continue from the message that was sent, as the server does."""
+
+    @pytest.mark.parametrize(
+        ("message", "sent"),
+        [(sparse_payload(6, np.array([5]), np.ones(1, np.float32)), 1.0), (None, 0.0)],
+    )
+    def test_commit_what_was_sent(self, message: Any, sent: float) -> None:
+        group = replace(group_with(Recorder(message)), estimator=CountingEstimator())
+
+        _, states = device_messages(group, assignment(), {})
+
+        counts = [float(states[i].estimator["sent"][0]) if i in states else 0 for i in range(5)]
+        assert counts == [1.0, 1.0, 1.0, sent, 1.0]
+
+    def test_make_the_server_reconstruct_the_attacks_vector(self) -> None:
+        group = replace(group_with(Recorder(np.full(6, 4.0))), estimator=Ef21())
+        states: DeviceStates = {}
+        server_state: StateVectors = {}
+
+        for round in range(3):
+            accepted = (LastAccepted(round),) * 5
+            payloads, states = device_messages(
+                group, replace(assignment(round), last_accepted=accepted), states
+            )
+            payload = payloads[3]
+            assert payload is not None
+            decoded = dense(payload)
+            estimate, server_state = Ef21().reconstruct(decoded, server_state, ServerContext())
+            assert estimate.tolist() == [4.0] * 6
+
+        assert decoded.tolist() == [0.0] * 6  # the server has the vector already
+
+    def test_agree_with_the_server_after_a_payload_of_the_attack(self) -> None:
+        group = replace(group_with(Recorder(dense_payload(np.full(6, 4.0)))), estimator=Ef21())
+
+        first = replace(assignment(), last_accepted=(LastAccepted(),) * 5)
+        _, states = device_messages(group, first, {})
+
+        assert states[3].estimator["estimate"].tolist() == [4.0] * 6
+
+    def test_give_the_attack_the_vector_that_the_server_should_obtain(self) -> None:
+        attack = Recorder(np.ones(6))
+        plan = plan_round(small(), ServerState(0, np.arange(6.0)))
+        first = replace(plan.assignment_for(range(5)), last_accepted=(LastAccepted(),) * 5)
+
+        for estimator in (Plain(), Ef21Sgdm(momentum=0.25)):
+            device_messages(replace(group_with(attack), estimator=estimator), first, {})
+
+        gradient, momentum = (view.honest for view in attack.views)
+        assert momentum.tolist() == (0.25 * gradient).tolist()
+
+
+LEAST_SQUARES = {"kind": "least-squares", "samples": 20, "dimension": 30}
+
+CHANGES: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "own subsets": {"downlink": {"permutation": "own"}},
+    "draco": {"coding": {"kind": "draco-cyclic", "load": 5}, "aggregator": None},
+    "minibatches": {"sampling": {"batch": 2}, "problem": LEAST_SQUARES},
+    "momentum": {"estimator": {"kind": "ef21-sgdm"}},
+    "local steps": {
+        "sampling": {"batch": 2},
+        "problem": LEAST_SQUARES,
+        "local": {"steps": 3, "learning_rate": 0.1},
+    },
+    "gradients at the last model": {
+        "estimator": {"kind": "byz-vr-dm21"},
+        "sampling": {"batch": 2},
+        "problem": LEAST_SQUARES,
+    },
+    "full rounds": {
+        "estimator": {"kind": "byz-dasha-page", "probability": 0.5},
+        "sampling": {"batch": 2},
+        "problem": LEAST_SQUARES,
+    },
+    "redraw": {"devices": {"count": 5, "byzantine": 2, "redraw": True}},
+    "redraw with momentum": {
+        "devices": {"count": 5, "byzantine": 2, "redraw": True},
+        "estimator": {"kind": "ef21-sgdm"},
+        "sampling": {"batch": 2},
+        "problem": LEAST_SQUARES,
+        "downlink": {"permutation": "own"},
+    },
+}
+
+
+def views_of(
+    prepared: Prepared, attack: Recorder, devices: Sequence[int], *, omniscient: bool = True
+) -> dict[tuple[int, int], View]:
+    """What the attacks of a process with these devices know in four rounds, by round and device.
+
+    The server rejects the reply of device 0 to round 1, and accepts all others.
+    """
+    group = part_of(replace(local_group(prepared), attack=attack), devices)
+    group = group if omniscient else replace(group, secrets=None)
+    states: DeviceStates = {}
+    accepted: dict[int, LastAccepted] = {}
+    for round in range(4):
+        model = np.full(prepared.objective.dimension, 0.1 * round)
+        plan = plan_round(prepared, ServerState(round, model, last_accepted=accepted))
+        _, after = device_messages(group, plan.assignment_for(devices), states)
+        rejected = {0} if round == 1 else set()
+        accepted = accepted | {i: LastAccepted(round + 1) for i in range(5) if i not in rejected}
+        states = states_after_round(states, after, ServerState(round + 1, model, {}, accepted))
+    return {(view.round, view.device): view for view in attack.views}
+
+
+@pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
+class TestHonestVectors:
+    def prepared(self, changes: dict[str, Any]) -> Prepared:
+        two = {"devices": {"count": 5, "byzantine": [1, 3]}, "compressor": {"kind": "identity"}}
+        return small(**two | changes)
+
+    def test_are_those_of_the_honest_devices_only(self, changes: dict[str, Any]) -> None:
+        prepared = self.prepared(changes)
+        byzantine = local_group(prepared).byzantine
+
+        views = views_of(prepared, OmniscientRecorder(), range(5))
+
+        # A group without secrets attacks in every round.
+        expected: dict[tuple[int, int], View] = {}
+        for device in range(1, 5):
+            expected |= views_of(prepared, Recorder(), [device], omniscient=False)
+        assert {round for round, _ in views} == set(range(4))
+        for (round, _), view in views.items():
+            honest = [device for device in range(5) if device not in byzantine(round)]
+            assert len(view.honest_vectors.vectors) == len(honest) == 3
+            for device, vector in zip(honest, view.honest_vectors.vectors, strict=True):
+                if device:  # attackers do not know that a reply of device 0 was rejected
+                    assert vector.tobytes() == expected[round, device].honest.tobytes()
+
+    def test_do_not_depend_on_which_devices_share_a_process(self, changes: dict[str, Any]) -> None:
+        prepared = self.prepared(changes)
+        together = views_of(prepared, OmniscientRecorder(), range(5))
+
+        for devices in ((3,), (3, 1)):
+            views = views_of(prepared, OmniscientRecorder(), devices)
+            assert views.keys() == {key for key in together if key[1] in devices}
+            for key, view in views.items():
+                expected = together[key].honest_vectors.vectors
+                assert view.honest_vectors.vectors.tobytes() == expected.tobytes()
+
+
+def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> None:
+    prepared = small("devices.count=9", "devices.byzantine=[1,2,3,4]", attack={"kind": "ipm"})
+    calls = []
+
+    class Counting:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(prepared.objective, name)
+
+        def gradients(
+            self, model: NDArray[np.float64], subsets: NDArray[np.intp]
+        ) -> NDArray[np.float64]:
+            calls.append(len(subsets))
+            return prepared.objective.gradients(model, subsets)
+
+    counting: Any = Counting()
+    plan, group = first_plan(prepared), replace(local_group(prepared), objective=counting)
+    device_messages(part_of(group, (2, 3)), plan.assignment_for((2, 3)), {})
+    assert len(calls) == 2  # for its own devices, and for the honest ones
+    calls.clear()
+
+    device_messages(group, plan.assignment_for(range(9)), {})
+
+    assert calls == [9]
+
+
+def test_omniscient_attacks_need_the_secrets_of_the_run() -> None:
+    group = replace(local_group(small(attack={"kind": "ipm"})), secrets=None)
+
+    with pytest.raises(ConfigError, match="give comlad-byzantine --experiment FILE"):
+        device_messages(group, assignment(), {})

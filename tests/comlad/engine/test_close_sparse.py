@@ -1,0 +1,151 @@
+"""The aggregation of sparse payloads, its memory, and the aggregate that is kept."""
+
+import tracemalloc
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from samples import close_with, context, first_plan, fresh_rng, kept_indices, small, sparse_payload
+
+from comlad.aggregation import Aggregation, Context, SparseAggregator
+from comlad.compression import Payload
+from comlad.engine import _sparse_rule, initial_state
+from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
+from comlad.experiment import Prepared
+from comlad.session import simulate
+
+Vector = NDArray[np.float64]
+
+Q, KEPT = 150_000, 1500
+
+
+def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> Prepared:
+    return small(
+        f"devices.count={count}",
+        problem={"kind": "quadratic", "dimension": Q},
+        compressor={"kind": "random-sparsification", "keep": KEPT},
+        aggregator={"kind": kind},
+    )
+
+
+def sparse_payloads(count: int = 20) -> dict[int, Payload]:
+    """Many have coordinates in common."""
+    return {
+        device: sparse_payload(
+            Q,
+            np.sort(fresh_rng(device).choice(10 * KEPT, KEPT, replace=False)) * 10,
+            fresh_rng(device).normal(0, 1, KEPT).astype(np.float32),
+        )
+        for device in range(count)
+    }
+
+
+@pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
+def test_aggregates_in_blocks_to_the_same_bits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_sparse_rule, "_BLOCK", 1000)
+    prepared, payloads = sparse_run(kind), sparse_payloads()
+    plan, before = first_plan(prepared), initial_state(prepared)
+
+    state, _ = close_with(prepared, plan, before, payloads)
+
+    rule = prepared.experiment.aggregator.rule
+    assert isinstance(rule, SparseAggregator)
+    indices = np.concatenate([kept_indices(payload) for payload in payloads.values()])
+    values = np.concatenate([payload.values for payload in payloads.values()], dtype=float)
+    aggregate = rule.aggregate_sparse(indices, values, len(payloads), Q, context(1))
+    expected, _ = prepared.experiment.step(before.model, aggregate, 0, {})
+    assert state.model.tobytes() == expected.tobytes()
+    assert kind == "median" or state.model.any()
+
+
+@dataclass(frozen=True)
+class Doubled(Plain):
+    """An estimator of a person's own."""
+
+    state_size: ClassVar[StateSize] = StateSize(server=1)
+
+    def reconstruct(
+        self, decoded: Vector, state: StateVectors, context: ServerContext
+    ) -> tuple[Vector, StateVectors]:
+        return 2 * decoded, {"last": decoded.copy()}
+
+
+def test_asks_an_estimator_that_extends_plain() -> None:
+    prepared, payloads = sparse_run("mean"), sparse_payloads()
+    doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))
+    plan, before = first_plan(prepared), initial_state(prepared)
+
+    state, _ = close_with(doubled, plan, before, payloads)
+
+    expected, _ = close_with(prepared, plan, before, payloads)
+    assert state.model == pytest.approx(2 * expected.model)
+
+
+@dataclass(frozen=True)
+class MeanAroundPrevious:
+    """A rule for sparse vectors that uses the previous aggregate."""
+
+    uses_previous = True
+
+    def check(self, n: int, f: int) -> None:
+        pass
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+        assert context.previous is not None
+        return np.asarray(vectors.mean(axis=0) + context.previous)
+
+    def aggregate_sparse(
+        self,
+        indices: NDArray[np.int64],
+        values: NDArray[np.float64],
+        n: int,
+        dimension: int,
+        context: Context,
+    ) -> NDArray[np.float64]:
+        assert indices.dtype == np.int64
+        assert values.dtype == np.float64
+        assert context.previous is not None
+        return np.asarray(np.bincount(indices, values, dimension) / n + context.previous)
+
+
+def test_passes_the_same_block_of_the_previous_aggregate() -> None:
+    prepared, payloads = sparse_run(), sparse_payloads()
+    rule = Aggregation(MeanAroundPrevious())
+    prepared = replace(prepared, experiment=replace(prepared.experiment, aggregator=rule))
+    before = replace(initial_state(prepared), aggregate=np.arange(float(Q)))
+    as_matrix = replace(prepared)
+    vars(as_matrix)["sparse_rule"] = None
+
+    state, _ = close_with(prepared, first_plan(prepared), before, payloads)
+
+    expected, _ = close_with(as_matrix, first_plan(prepared), before, payloads)
+    assert state.model.tobytes() == expected.model.tobytes()
+
+
+@pytest.mark.parametrize(
+    ("table", "kept"),
+    [
+        ({"kind": "mean"}, False),
+        ({"kind": "centered-clipping"}, True),
+        ({"kind": "mean", "before": [{"kind": "nnm"}]}, False),
+    ],
+)
+def test_keeps_the_aggregate_only_if_a_rule_uses_it(table: dict[str, object], kept: bool) -> None:
+    *_, (state, _) = simulate(small(aggregator=table))
+
+    assert (state.aggregate is not None) == kept
+
+
+def test_takes_less_than_three_models_for_sparse_vectors() -> None:
+    prepared, payloads = sparse_run(count=5), sparse_payloads(5)
+    plan, before = first_plan(prepared), initial_state(prepared)
+    tracemalloc.start()
+    try:
+        close_with(prepared, plan, before, payloads)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 2.9 * 8 * Q

@@ -1,0 +1,94 @@
+"""The study files that come with comlad: experiments, tables and claims, without training."""
+
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import comlad_lab.study.shipped
+from comlad.aggregation import PREAGGREGATORS
+from comlad.experiment import read_experiment
+from comlad_lab.study import Results, RunResult, Study, read_study
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._claims import judge
+from comlad_lab.study._tuning import Choices
+from comlad_lab.study.shipped import study_file
+
+# An experiment, which the studies of networks vary.
+NO_STUDIES = {"audits-experiment", "networks-experiment"}
+STUDIES = {
+    path.stem: path
+    for path in sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
+    if path.stem not in NO_STUDIES
+}
+
+
+def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
+    """A run with random metrics; they fall, as claims fit lines to them."""
+    count = 101
+    names = ("loss", "accuracy", "gradient_norm", "estimate_error")
+    falling = np.geomspace(1, 1e-4, count)
+    layers = {layer: 1000 * rounds for layer in ("payload", "message", "tcp", "link")}
+    return RunResult(
+        rounds=np.linspace(0, rounds, count).astype(int).tolist(),
+        metrics={name: (falling * rng.uniform(0.5, 1, count)).tolist() for name in names},
+        uplink=np.linspace(0, 1000 * rounds, count).astype(int).tolist(),
+        seconds=np.linspace(0, rounds, count).tolist(),
+        bytes={"up": layers, "down": layers},
+        devices=10,
+        bits=(64.0, 64.0),
+    )
+
+
+def random_results(study: Study) -> Results:
+    rng = np.random.default_rng(0)
+    runs = {}
+    for variant in study.variants():
+        rounds = variant.tables["rounds"]
+        runs[tuple(variant.labels.values())] = [random_result(rng, rounds) for _ in study.seeds]
+    return Results(study, runs)
+
+
+@pytest.mark.parametrize("name", STUDIES)
+def test_every_variant_is_an_experiment(name: str) -> None:
+    study = read_study(STUDIES[name])
+
+    for variant in study.variants():
+        read_experiment(variant.tables, study.directory)
+
+
+@pytest.mark.parametrize("name", STUDIES)
+def test_tables_and_claims_find_their_labels(name: str) -> None:
+    study = read_study(STUDIES[name])
+    if study.tune is not None:
+        study = study.with_choice(Choices(random_results(study.tuning())).labels())
+
+    results = random_results(study)
+
+    for options in study.tables:
+        assert Cells(results, options).table
+    verdicts = judge(results)
+    assert bool(verdicts) is (study.claims is not None)
+    assert len({verdict.claim.text for verdict in verdicts}) == len(verdicts)
+    assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.claim.comparisons)
+
+
+def test_robustness_covers_every_preaggregator() -> None:
+    used = defaultdict(set)
+    for variant in read_study(study_file("robustness")).variants():
+        for before in variant.tables.get("aggregator", {}).get("before", ()):
+            used[before["kind"]].add(variant.labels["attack"])
+
+    assert used.keys() == {*PREAGGREGATORS.builtin}
+
+
+@pytest.mark.parametrize(("name", "byzantine", "step"), [("fig4", 20, 1e-6), ("fig6", 30, 3e-7)])
+def test_figures_have_the_parameters_of_the_paper(name: str, byzantine: int, step: float) -> None:
+    for variant in read_study(STUDIES[name]).variants():
+        experiment = read_experiment(variant.tables)
+
+        expected = 0 if str(variant) == "no attack" else byzantine
+        assert (experiment.devices.count, experiment.devices.byzantine) == (100, expected)
+        assert variant.tables["step"] == {"learning_rate": step}
+        assert variant.tables["problem"]["heterogeneity"] == 0.3

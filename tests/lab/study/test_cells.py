@@ -1,0 +1,231 @@
+"""The cells of a table: what they show, and which are the best."""
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+from study_samples import AXES, made_up, result, study_of
+
+from comlad.errors import ConfigError
+from comlad_lab.study import RunResult
+from comlad_lab.study._cells import Cell, Cells, differ
+
+RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
+FAILED = RunResult(failure="it diverged")
+
+
+def cells_of(directory: Path, table: str, losses: Sequence[float]) -> Cells:
+    """Cells of losses that fall from 9 to a value by labels, with 0.1 more for each seed."""
+    study = study_of(directory, f"{AXES}\n[table]\n{table}\n")
+    labels = [tuple(variant.labels.values()) for variant in study.variants()]
+    by_labels = dict(zip(labels, losses, strict=True))
+    results = made_up(
+        study,
+        lambda *labels: result(loss=[9.0, by_labels[labels[:-1]] + labels[-1] / 10]),
+    )
+    return Cells(results, study.tables[0])
+
+
+def means(cells: Cells) -> list[list[float]]:
+    return [[cell.mean for cell in row.values()] for row in cells.table.values()]
+
+
+def rules(directory: Path, table: str, **runs: RunResult) -> Cells:
+    """The table of a mean and a median, with one seed each."""
+    study = study_of(directory, f"{RULES}[table]\n{table}\n", seeds=1)
+    return Cells(made_up(study, lambda rule, _: runs[rule]), study.tables[0])
+
+
+def test_the_second_axis_is_across(tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, "", [1, 2, 3, 4])
+
+    assert (cells.rows, cells.across, cells.columns) == (["rule"], "load", ["d = 1", "d = 2"])
+    assert means(cells) == [[pytest.approx(1.05), pytest.approx(2.05)], [3.05, 4.05]]
+
+
+def test_rows_and_columns_can_be_swapped(tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, 'rows = "load"', [1, 2, 3, 4])
+
+    assert (cells.rows, cells.across) == (["load"], "rule")
+    assert means(cells) == [[pytest.approx(1.05), 3.05], [pytest.approx(2.05), 4.05]]
+
+
+def test_shows_the_worst_of_an_axis(tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, 'worst = "load"', [1, 3, 2, 1])
+
+    mean, median = (row["loss"] for row in cells.table.values())
+    assert (mean.worst, median.worst) == ("d = 2", "d = 1")
+    assert [mean.mean, median.mean] == pytest.approx([3.05, 2.05])
+    assert (mean.is_best, median.is_best) == (False, True)
+
+
+def test_shows_the_mean_over_an_axis(tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, 'mean = "load"', [1, 3, 2, 1])
+
+    assert means(cells) == [[pytest.approx(2.05)], [pytest.approx(1.55)]]
+    assert cells.table["mean",]["loss"].error == pytest.approx(0.05)  # over the seeds alone
+
+
+def test_has_a_column_for_each_value(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def fall(run): return run.value('loss') - 9\n")
+    value = 'value = ["loss", "own.py:fall", "uplink_bytes"]'
+
+    cells = cells_of(tmp_path, value, [1, 2, 3, 4])
+
+    assert (cells.rows, cells.across) == (["rule", "load"], None)
+    first = cells.table["mean", "d = 1"]
+    assert [cell.mean for cell in first.values()] == [1.05, -7.95, 100]
+
+
+def test_the_largest_accuracy_and_the_smallest_loss_are_the_best(tmp_path: Path) -> None:
+    runs = {"mean": result(accuracy=[0, 0.5], loss=[9, 3]), "median": result(accuracy=[0, 0.9])}
+    runs["median"] = result(accuracy=[0, 0.9], loss=[9, 4])
+
+    cells = rules(tmp_path, 'value = ["accuracy", "loss"]', **runs)
+
+    best = {
+        column: [row[column].is_best for row in cells.table.values()] for column in cells.values
+    }
+    assert best == {"accuracy": [False, True], "loss": [True, False]}
+
+
+def test_the_best_can_be_the_largest(tmp_path: Path) -> None:
+    runs = {"mean": result(distance=[0, 3]), "median": result(distance=[0, 4])}
+
+    cells = rules(tmp_path, 'value = "distance"\nbest = "largest"', **runs)
+
+    assert [row["distance"].is_best for row in cells.table.values()] == [False, True]
+
+
+@pytest.mark.parametrize(("seeds", "tested"), [(3, False), (4, False), (5, True)])
+def test_marks_the_best_mean_and_tests_from_five_seeds_on(
+    seeds: int, tested: bool, tmp_path: Path
+) -> None:
+    runs = {"mean": [0.2, 0.6, 0.799, 0.9, 0.8], "median": [0.798] * 5}
+    study = study_of(tmp_path, RULES, seeds=seeds)
+    results = made_up(study, lambda rule, seed: result(accuracy=[0.1, runs[rule][seed]]))
+
+    mean, median = (row["accuracy"] for row in Cells(results, study.tables[0]).table.values())
+
+    assert (mean.is_best, median.is_best) == (False, True)
+    assert (mean.is_within_noise, median.is_within_noise) == (tested, False)
+
+
+def test_marks_nothing_if_all_are_equal(tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, "", [1, 2, 1, 3])
+
+    best = [[cell.is_best for cell in row.values()] for row in cells.table.values()]
+    assert best == [[False, True], [False, False]]
+
+
+def test_names_the_function_that_failed(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def fall(run): return run.metrics['los'][0]\n")
+
+    with pytest.raises(ConfigError, match=r"own\.py:fall failed: .*los"):
+        cells_of(tmp_path, 'value = "own.py:fall"', [1, 2, 3, 4])
+
+
+class TestComparison:
+    LONG, SHORT = result(loss=[9, 5, 3, 1]), result(loss=[9, 7, 4])
+
+    def shown(self, directory: Path, table: str) -> list[float]:
+        cells = rules(directory, table, mean=self.LONG, median=self.SHORT)
+        return [row["loss"].mean for row in cells.table.values()]
+
+    @pytest.mark.parametrize("at", ["rounds", "bytes", "seconds"])
+    def test_is_where_all_runs_have_arrived(self, at: str, tmp_path: Path) -> None:
+        assert self.shown(tmp_path, f'at = "{at}"') == [3, 4]
+
+    def test_has_the_bytes_and_seconds_until_there(self, tmp_path: Path) -> None:
+        value = 'value = ["uplink_bytes", "seconds"]'
+
+        cells = rules(tmp_path, value, mean=self.LONG, median=self.SHORT)
+
+        assert means(cells) == [[200, 1], [200, 1]]
+
+    def test_is_by_the_mean_of_the_last_rounds(self, tmp_path: Path) -> None:
+        assert self.shown(tmp_path, "last = 0.5") == [2, 4]
+
+    @pytest.mark.parametrize(
+        ("at", "cost"), [("bytes", [200, 200]), ("rounds", [2, 2]), ("seconds", [1, 1])]
+    )
+    def test_is_by_the_cost_of_a_target(self, at: str, cost: list[float], tmp_path: Path) -> None:
+        assert self.shown(tmp_path, f'target = 4.0\nat = "{at}"') == cost
+
+    def test_a_target_that_is_not_reached_has_no_cost(self, tmp_path: Path) -> None:
+        first, second = self.shown(tmp_path, "target = 2.0")
+
+        assert (first, math.isnan(second)) == (300, True)
+
+
+class TestCommonTarget:
+    def test_is_the_best_value_that_all_reach(self, tmp_path: Path) -> None:
+        runs = {"mean": result(loss=[9, 5, 3, 1]), "median": result(loss=[9, 7, 4])}
+
+        assert rules(tmp_path, 'target = "common"', **runs).target == 4
+
+    def test_is_the_smallest_of_the_largest_accuracies(self, tmp_path: Path) -> None:
+        runs = {"mean": result(accuracy=[0.1, 0.9]), "median": result(accuracy=[0.1, 0.8, 0.7])}
+
+        assert rules(tmp_path, 'target = "common"', **runs).target == 0.8
+
+    def test_ignores_runs_that_never_improve(self, tmp_path: Path) -> None:
+        runs = {"mean": result(loss=[9, 5, 3]), "median": result(loss=[9, 10, 12])}
+
+        cells = rules(tmp_path, 'target = "common"', **runs)
+
+        assert cells.target == 3
+        assert math.isnan(cells.table["median",]["loss"].mean)
+
+    def test_must_be_of_a_metric(self, tmp_path: Path) -> None:
+        runs = {"mean": result(loss=[9, 5]), "median": result(loss=[9, 7])}
+
+        with pytest.raises(ConfigError, match="value = 'seconds': must be a metric"):
+            rules(tmp_path, 'target = "common"\nvalue = "seconds"', **runs)
+
+
+def test_a_run_that_failed_is_the_worst(tmp_path: Path) -> None:
+    study = study_of(tmp_path, AXES + '[table]\nworst = "load"\n')
+    results = made_up(
+        study,
+        lambda rule, load, seed: FAILED if (rule, load) == ("mean", "d = 1") else result(loss=[9]),
+    )
+
+    cells = Cells(results, study.tables[0])
+
+    failed = cells.table["mean",]["loss"]
+    assert (failed.worst, failed.failure) == ("d = 1", "it diverged")
+    assert not failed.is_best
+
+
+def test_refuses_values_that_runs_do_not_have(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"\[table\] value = 'los': must be one of loss, uplink"):
+        cells_of(tmp_path, 'value = "los"', [1, 2, 3, 4])
+
+
+class TestDiffer:
+    def test_equal_shifts_of_all_seeds_are_no_noise(self) -> None:
+        noise = np.array([0.1, 0.9, 0.4])
+
+        assert differ(Cell(noise + 0.01), Cell(noise))
+
+    def test_noise_is_no_difference(self) -> None:
+        assert not differ(Cell(np.array([0.5, 0.6, 0.4])), Cell(np.array([0.6, 0.4, 0.49])))
+
+    def test_noise_of_tiny_values_is_no_difference(self) -> None:
+        assert not differ(
+            Cell(np.array([5e-12, 6e-12, 4e-12])), Cell(np.array([6e-12, 4e-12, 5e-12]))
+        )
+
+
+def test_a_target_is_reached_from_below_if_the_largest_is_best(tmp_path: Path) -> None:
+    run = result(loss=[9.0, 8.0, 7.0], f1=[0.1, 0.5, 0.9])
+    options = 'value = "f1"\nbest = "largest"\nat = "rounds"\n'
+
+    cells = rules(tmp_path, f"{options}target = 0.5", mean=run, median=run)
+    common = rules(tmp_path, f'{options}target = "common"', mean=run, median=run)
+
+    assert means(cells) == [[run.rounds[1]], [run.rounds[1]]]
+    assert common.target == 0.9

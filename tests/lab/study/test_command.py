@@ -1,0 +1,80 @@
+"""The options of `comlad study`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from study_samples import AXES, thread, written
+
+from comlad_lab.cli import main
+from comlad_lab.study import _runner
+
+
+@pytest.fixture
+def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_runner, "worker_processes", thread)
+
+
+@pytest.mark.usefixtures("one_process")
+def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    out = tmp_path / "out"
+
+    words = ["--set", "rounds=2", "--seeds", "1", "--jobs", "1", "--json"]
+    main(["study", str(written(tmp_path, AXES)), "--out", str(out), *words])
+
+    found = json.loads(capsys.readouterr().out)
+    assert [(run["rounds"], run["seed"]) for run in found["runs"]] == [([2], 0)] * 4
+    assert "`comlad study rules.toml --set rounds=2 --seeds 1`:" in (out / "rules.md").read_text()
+
+
+@pytest.mark.integration
+def test_measures_device_processes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["--engine", "processes", "--seeds", "1", "--out", str(tmp_path / "out")]
+    words += ["--set", "devices.count=3"]
+    main(["study", str(written(tmp_path)), *words])
+
+    assert "Bytes per round and device." in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("one_process")
+def test_gives_each_of_several_studies_a_directory(tmp_path: Path) -> None:
+    files = [written(tmp_path, name=name) for name in ("a", "b")]
+
+    main(["study", *map(str, files), "--out", str(tmp_path / "out"), "--dry-run"])
+    main(["study", *map(str, files), "--out", str(tmp_path / "out")])
+
+    assert (tmp_path / "out" / "a" / "a.md").exists()
+    assert (tmp_path / "out" / "b" / "b.md").exists()
+
+
+def test_finds_the_studies_that_come_with_comlad(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    main(["study", "fig5.toml", "--dry-run"])
+
+    assert "σ_H = 0.1, LAD-CWTM-NNM, seed 4" in capsys.readouterr().out
+    written(tmp_path, name="fig5")
+    main(["study", "fig5.toml", "--dry-run"])
+    assert "LAD" not in capsys.readouterr().out
+
+
+def test_refuses_a_change_that_the_axes_undo(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    axis = '[axis.rule]\n"median" = { aggregator = { kind = "median" } }\n'
+
+    with pytest.raises(SystemExit):
+        main(["study", str(written(tmp_path, axis)), "--set", "aggregator.trim=2"])
+
+    error = "--set = 'aggregator.trim=2': must be a key that the axes leave as it is"
+    assert error in capsys.readouterr().err
+
+
+def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as caught:
+        main(["study", str(written(tmp_path)), "--seeds", "0"])
+
+    assert caught.value.code == 2
+    assert capsys.readouterr().err == "comlad: --seeds = 0: must be at least 1\n"

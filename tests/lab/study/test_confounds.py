@@ -1,0 +1,53 @@
+"""Variants that differ in less, or in more, than their labels say."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from study_samples import AXES, study_of
+
+from comlad_lab.study._confounds import confounds
+from comlad_lab.study._runner import Runner, RunOptions
+
+NNM = '[axis.mixing]\nnnm = { aggregator.before = [{ kind = "nnm" }] }\n'
+RULE = '[axis.rule]\nmean = {}\nmedian = { aggregator.kind = "median" }\n'
+NONE = "[axis.attack]\nnone = { devices.byzantine = 0 }\n"
+COUNT = "[axis.f]\ntwo = { devices.byzantine = 2 }\n"
+
+
+@pytest.mark.parametrize(
+    ("axes", "warnings"),
+    [
+        (NNM + RULE, ["nnm, median: [axis.mixing] sets aggregator.before.0.kind"]),
+        (NONE + COUNT, ["none, two: [axis.attack] sets devices.byzantine"]),
+        (RULE + NNM + COUNT + NONE, []),
+        (AXES, ["mean, d = 2: [coding] tasks is missing"]),
+        (f'coding.tasks = "fixed"\n{AXES}', []),
+    ],
+)
+def test_warns_of_misleading_labels(
+    axes: str, warnings: list[str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    Runner(study_of(tmp_path, axes, seeds=1), tmp_path, RunOptions()).describe()
+
+    for message, start in zip(caplog.messages, warnings, strict=True):
+        assert message.startswith(start)
+
+
+def test_judges_the_experiment_that_was_tuned(tmp_path: Path) -> None:
+    rate = '[axis.rate]\nlow = { step = { kind = "sgd", learning_rate = 0.01 } }\n'
+    method = "[axis.method]\nheavy = { step.momentum = 0.9 }\n"
+    study = study_of(tmp_path, f'{COUNT}{rate}{method}[tune]\naxis = "rate"')
+
+    (judged,) = study.with_choice({("two", "heavy"): "low"}).variants()
+
+    assert judged.tables == next(study.variants()).tables
+
+
+def test_lets_a_choice_replace_only_its_own_tables(tmp_path: Path) -> None:
+    study = study_of(tmp_path, f'{NNM}{RULE}[axis.attack]\nbest = {{ attack.kind = "zero" }}')
+    study = replace(study, chosen={("nnm", "median", "best"): ("", {"attack": {"kind": "ipm"}})})
+
+    (warning,) = confounds(study, [*study.variants()])
+
+    assert warning.startswith("[axis.mixing]")

@@ -1,0 +1,226 @@
+"""Study files: axes, seeds, tables, and what is refused."""
+
+import re
+from pathlib import Path
+
+import pytest
+from study_samples import AXES, EXPERIMENT, study_of, written
+
+from comlad.attacks import ATTACKS
+from comlad.errors import ConfigError
+from comlad_lab.study import Changes, read_study
+from comlad_lab.study._file import Links
+from comlad_lab.study._options import TableOptions
+
+
+def test_axes_multiply(tmp_path: Path) -> None:
+    study = study_of(tmp_path, AXES)
+
+    variants = list(study.variants())
+
+    assert [str(variant) for variant in variants] == [
+        *("mean, d = 1", "mean, d = 2", "median, d = 1", "median, d = 2")
+    ]
+    assert variants[3].tables["aggregator"] == {"kind": "median"}
+    assert variants[3].tables["coding"] == {"load": 2}
+    assert study.seeds == (0, 1)
+    assert study.name == "rules"
+
+
+def test_a_table_with_a_kind_replaces_the_old_one(tmp_path: Path) -> None:
+    axis = '[axis.attack]\n"noise" = { attack = { kind = "gaussian" }, devices.count = 7 }\n'
+
+    (variant,) = study_of(tmp_path, axis).variants()
+
+    assert variant.tables["attack"] == {"kind": "gaussian"}
+    assert variant.tables["devices"] == {"count": 7, "byzantine": 1}
+
+
+def test_every_kind_of_a_family_is_a_label(tmp_path: Path) -> None:
+    axis = '[axis.attack]\nevery = "attacks"\n"alie" = { attack = { kind = "alie", z = 2.0 } }\n'
+    axis += '"none" = { devices.byzantine = 0 }\n'
+
+    variants = {str(v): v.tables["attack"] for v in study_of(tmp_path, axis).variants()}
+
+    assert [*variants] == [*ATTACKS.kinds(), "none"]
+    assert variants["mimic"] == {"kind": "mimic"}
+    assert variants["alie"] == {"kind": "alie", "z": 2.0}
+
+
+class TestFrom:
+    def test_another_experiment(self, tmp_path: Path) -> None:
+        (tmp_path / "sub").mkdir()
+        tables = 'rounds = 7\nproblem = { kind = "quadratic" }\n'
+        (tmp_path / "sub" / "base.toml").write_text(tables)
+        path = tmp_path / "study.toml"
+        path.write_text('[experiment]\nfrom = "sub/base.toml"\nrounds = 3\n')
+
+        study = read_study(path, ["step.learning_rate=5"])
+
+        assert study.experiment["problem"] == {"kind": "quadratic"}
+        assert study.experiment["rounds"] == 3
+        assert study.experiment["step"] == {"learning_rate": 5}
+        assert study.directory == tmp_path / "sub"
+
+    def test_another_study(self, tmp_path: Path) -> None:
+        written(tmp_path, AXES, title="Rules")
+        path = tmp_path / "more.toml"
+        path.write_text(
+            'from = "rules.toml"\nseeds = [7]\n[experiment]\nrounds = 9\n'
+            '[axis.load]\n"d = 3" = { coding.load = 3 }\n'
+        )
+
+        study = read_study(path)
+
+        assert (study.name, study.title, study.seeds) == ("more", "Rules", (7,))
+        assert study.experiment["rounds"] == 9
+        assert study.experiment["devices"] == {"count": 6, "byzantine": 1}
+        assert [*study.axes["load"]] == ["d = 1", "d = 2", "d = 3"]
+
+    def test_only_one_at_a_time(self, tmp_path: Path) -> None:
+        (tmp_path / "a.toml").write_text('from = "b.toml"\n')
+        (tmp_path / "b.toml").write_text('from = "a.toml"\n')
+
+        with pytest.raises(ConfigError, match=r"from = 'b.toml': must be a file without"):
+            read_study(tmp_path / "a.toml")
+
+
+def test_tables_can_be_several(tmp_path: Path) -> None:
+    views = '[[table]]\nvalue = ["loss", "seconds"]\n[[table]]\nrows = "load"\nlast = 0.2\n'
+
+    study = study_of(tmp_path, AXES + views)
+
+    assert study.tables == (
+        TableOptions(value=("loss", "seconds")),
+        TableOptions(rows="load", last=0.2),
+    )
+
+
+def test_functions_are_found_beside_the_file(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def best(run): return 1\ndef claims(results): return []\n")
+    table = '[table]\nvalue = ["own.py:best", "loss"]\n'
+
+    study = study_of(tmp_path, AXES + table, claims="own.py")
+
+    assert study.claims == f"{tmp_path}/own.py:claims"
+    assert study.tables[0].value == (f"{tmp_path}/own.py:best", "loss")
+
+
+class TestTuning:
+    AXES = AXES + '[axis.step]\n"slow" = { step.learning_rate = 1e-6 }\n"fast" = {}\n'
+
+    def test_has_seeds_of_its_own(self, tmp_path: Path) -> None:
+        study = study_of(tmp_path, self.AXES + '[tune]\naxis = "step"\n', seeds=3)
+
+        tuning = study.tuning()
+
+        assert len(tuning.seeds) == 3
+        assert not {*tuning.seeds} & {*study.seeds}
+
+    def test_has_the_seeds_that_are_given(self, tmp_path: Path) -> None:
+        study = study_of(tmp_path, self.AXES + '[tune]\naxis = "step"\nseeds = [7, 8]\n')
+
+        assert study.tuning().seeds == (7, 8)
+
+    def test_leaves_the_chosen_labels(self, tmp_path: Path) -> None:
+        study = study_of(tmp_path, self.AXES + '[tune]\naxis = "step"\n')
+        best: dict[tuple[str, ...], str] = {("mean", "d = 1"): "slow", ("mean", "d = 2"): "fast"}
+        best |= {("median", "d = 1"): "fast", ("median", "d = 2"): "fast"}
+
+        variants = list(study.with_choice(best).variants())
+
+        steps = [variant.tables["step"]["learning_rate"] for variant in variants]
+        assert steps == [1e-6, 0.1, 0.1, 0.1]
+
+
+class TestNetwork:
+    def test_describes_the_links(self, tmp_path: Path) -> None:
+        axis = '[axis.link]\n"free" = {}\n"slow" = { network.uplink = "1mbit" }\n'
+
+        free, slow = study_of(tmp_path, axis, engine="processes").variants()
+
+        assert (free.links, slow.links) == (Links(), Links(uplink="1mbit"))
+        assert "network" not in slow.tables
+
+    def test_needs_processes(self, tmp_path: Path) -> None:
+        study = study_of(tmp_path, '[network]\nuplink = "1mbit"\n')
+
+        with pytest.raises(ConfigError, match=r"\[network\] engine = 'inprocess': must be"):
+            list(study.variants())
+
+    def test_refuses_what_is_no_rate(self, tmp_path: Path) -> None:
+        study = study_of(tmp_path, "[network]\nuplink = '5'\n", engine="processes")
+
+        with pytest.raises(ConfigError, match=r"5.*must be a rate"):
+            list(study.variants())
+
+
+def test_options_change_a_study(tmp_path: Path) -> None:
+    changes = Changes(["rounds=9"], seeds=1, engine="processes")
+
+    study = changes.read(written(tmp_path))
+
+    assert (study.experiment["rounds"], study.seeds, study.engine) == (9, (0,), "processes")
+    command = "comlad study rules.toml --set rounds=9 --seeds 1 --engine processes"
+    assert changes.command(tmp_path / "rules.toml") == command
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("seed = 3\n", "unknown key 'seed'"),
+        ("seeds = 0\n", "seeds = []: must be at least one"),
+        ("seeds = [1, 1]\n", "seeds = [1, 1]: must be different numbers"),
+        ('name = "a/b"\n', "name = 'a/b': must be that of a file"),
+        ('engine = "dask"\n', "engine = 'dask'"),
+        ("[axis]\nrule = 3\n", "must be a table, [axis.rule]"),
+        ("[axis.rule]\n", "[axis.rule] = {}: must have lines"),
+        ('[axis.rounds]\n"T = 3" = {}\n', "axis = 'rounds': must not be a column"),
+        ('[axis.rule]\n"mean" = 3\n', "must be a table with changes"),
+        ('[axis.rule]\n"mean" = { seed = 3 }\n', "seed cannot be varied"),
+        ('[axis.rule]\nevery = "rules"\n', "[axis.rule] every 'rules'"),
+        ('[axis.rule]\n"mean" = {}\n[table]\nrows = "rules"\n', "unknown axis 'rules'"),
+        ('[axis.rule]\n"mean" = {}\n[tune]\naxis = "step"\n', "unknown axis 'step'"),
+        (
+            '[axis.rule]\n"mean" = {}\n[table]\nrows = "rule"\nworst = "rule"\n',
+            "axis = 'rule': must be named once",
+        ),
+        ("[table]\nlast = 1.0\n", "last = 1.0: must be from 0 to less than 1"),
+        ("[table]\nlast = 0.5\ntarget = 2.0\n", "must be left out with `last` or a target"),
+        (
+            '[axis.rule]\n"mean" = {}\n[table]\nvalue = ["loss"]\ncolumns = "rule"\n',
+            "must be left out if value is a list",
+        ),
+        ('[table]\nvalue = "nowhere.py:f"\n', "[table] value = 'nowhere.py:f'"),
+        ("[table]\nrow = 3\n", "[table] unknown key 'row': did you mean 'rows'?"),
+        ('claims = "nowhere.py"\n', "nowhere.py"),
+    ],
+)
+def test_names_what_is_wrong(text: str, message: str, tmp_path: Path) -> None:
+    path = tmp_path / "wrong.toml"
+    path.write_text(text)
+
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        read_study(path)
+
+
+@pytest.mark.parametrize("key", ['at = "bytes"', "last = 0.5"])
+def test_a_function_gets_the_whole_run(key: str, tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def final(run): return run.value('loss')\n")
+
+    with pytest.raises(ConfigError, match=r"own\.py:final': must be a metric with `at` or `last`"):
+        study_of(tmp_path, f'[table]\nvalue = "own.py:final"\n{key}\n')
+
+
+def test_the_study_sets_seeds_and_names(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="--set = 'seed=3': must not set the seed"):
+        read_study(written(tmp_path), ["seed=3"])
+
+
+def test_needs_no_axis(tmp_path: Path) -> None:
+    path = tmp_path / "alone.toml"
+    path.write_text(EXPERIMENT)
+
+    (variant,) = read_study(path).variants()
+
+    assert str(variant) == "alone"

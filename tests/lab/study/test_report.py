@@ -1,0 +1,286 @@
+"""What a study writes and prints."""
+
+import csv
+import json
+import math
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import study_samples
+from parity import run_simulated
+from study_samples import AXES, made_up, result, study_of
+
+from comlad.errors import ConfigError, RoundError
+from comlad.experiment import prepare, read_experiment
+from comlad_lab.study import (
+    Changes,
+    Report,
+    Results,
+    RunOptions,
+    RunResult,
+    Study,
+    _runner,
+    run_study,
+    tabulate_runs,
+)
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._result_tables import to_latex
+
+PNG = b"\x89PNG"
+CLAIMS = """
+import numpy as np
+from comlad_lab.study import Claim, Comparison
+
+def claims(results):
+    yield Claim("Yes", Comparison("a", np.array([0.5, 0.5])))
+    yield Claim("No", Comparison("b", np.array([2.0, 2.0]), reason="Because."))
+"""
+
+
+def outcome(rule: str, load: str, seed: int) -> RunResult:
+    """Better with the median and with more load; the mean fails with the larger one."""
+    if (rule, load) == ("mean", "d = 2"):
+        run = result(loss=[9, math.nan], accuracy=[0.1, 0.1])
+        return RunResult(run.rounds, run.metrics, run.uplink, run.seconds, failure="It diverged.")
+    last = {"mean": 0.5, "median": 0.75}[rule] + seed / 100
+    return result(accuracy=[0.1, last], loss=[9, 1 - last])
+
+
+def written(directory: Path, tables: str = "", **keys: Any) -> tuple[Path, Results]:
+    results = made_up(study_of(directory, AXES + tables, **keys), outcome)
+    Report(results, "comlad study rules.toml").write(directory / "out")
+    return directory / "out", results
+
+
+@pytest.fixture(scope="module")
+def complete(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Results]:
+    """The files and results of a study with all that a page can have; read only."""
+    directory = tmp_path_factory.mktemp("complete")
+    (directory / "own.py").write_text(CLAIMS)
+    return written(directory, claims="own.py", title="The title", text="The text.\n")
+
+
+def read_csv(path: Path) -> list[dict[str, str]]:
+    with path.open(encoding="utf-8") as file:
+        return list(csv.DictReader(file))
+
+
+def test_writes_a_table_for_a_page_a_paper_and_a_program(complete: tuple[Path, Results]) -> None:
+    out, _ = complete
+
+    assert (out / "table.md").read_text().splitlines() == [
+        "| rule | d = 1 | d = 2 |",
+        "| --- | ---: | ---: |",
+        "| mean | 0.505 ± 0.005 | failed |",
+        "| median | **0.755 ± 0.005** | **0.755 ± 0.005** |",
+    ]
+    latex = (out / "table.tex").read_text()
+    assert r"\begin{tabular}{lrr}" in latex
+    assert r"median & \textbf{0.755 $\pm$ 0.005} & \textbf{0.755 $\pm$ 0.005} \\" in latex
+    rows = read_csv(out / "table.csv")
+    assert [(row["rule"], row["load"], row["is_best"]) for row in rows] == [
+        ("mean", "d = 1", "False"),
+        ("mean", "d = 2", "False"),
+        ("median", "d = 1", "True"),
+        ("median", "d = 2", "True"),
+    ]
+    assert float(rows[0]["mean"]) == 0.505
+
+
+def test_writes_a_row_for_each_run(complete: tuple[Path, Results]) -> None:
+    out, _ = complete
+
+    rows = read_csv(out / "results.csv")
+
+    assert [(row["rule"], row["load"], row["seed"]) for row in rows[:3]] == [
+        *(("mean", "d = 1", "0"), ("mean", "d = 1", "1"), ("mean", "d = 2", "0"))
+    ]
+    assert {name: rows[0][name] for name in ("loss", "accuracy", "rounds", "uplink_bytes")} == {
+        **{"loss": "0.5", "accuracy": "0.5", "rounds": "1", "uplink_bytes": "100"}
+    }
+    assert [row["failure"] for row in rows[1:3]] == ["", "It diverged."]
+
+
+def test_writes_everything_as_json(complete: tuple[Path, Results]) -> None:
+    out, results = complete
+
+    found = json.loads((out / "results.json").read_text())
+    assert (found["name"], found["title"], found["seeds"]) == ("rules", "The title", [0, 1])
+    assert [(c["claim"], c["holds"], c["measured"]) for c in found["claims"]] == [
+        ("Yes", True, "a: 0.500 ± 0.000 (2 of 2 seeds)"),
+        ("No", False, "b: 2.000 ± 0.000 (0 of 2 seeds)"),
+    ]
+    assert found["runs"][2]["labels"] == {"rule": "mean", "load": "d = 2"}
+    assert found["runs"][2]["metrics"]["loss"] == [9, None]
+    short = Report(results).to_json(curves=False)
+    assert short["runs"][0]["metrics"] == {"accuracy": [0.5], "loss": [0.5]}
+
+
+def test_writes_a_page(complete: tuple[Path, Results]) -> None:
+    out, _ = complete
+
+    page = (out / "rules.md").read_text()
+    assert page.startswith("# The title\n\nThe text.\n\n1 of 2 claims hold.\n")
+    assert "| No | **no** | b: 2.000 ± 0.000 (0 of 2 seeds) |" in page
+    assert "- *No*: Because." in page
+    assert (out / "table.md").read_text() in page
+    assert "Accuracy after 1 rounds: mean of 2 seeds ± its standard error." in page
+    assert "Runs that failed:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
+    assert "`comlad study rules.toml`: 8 runs;" in page
+    for figure in ("curves.png", "heatmap.png"):
+        assert (out / figure).read_bytes().startswith(PNG)
+        assert f"({figure})" in page
+
+
+def test_refuses_curves_that_runs_do_not_have(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="curves = 'los': must be one of accuracy, loss"):
+        written(tmp_path, curves=["los"])
+
+
+def test_writes_several_tables(tmp_path: Path) -> None:
+    tables = '[[table]]\ntitle = "First"\nvalue = ["accuracy", "seconds"]\n'
+    tables += '[[table]]\ntitle = "Second"\nform = "heat map"\nat = "bytes"\n'
+
+    out, _ = written(tmp_path, tables, curves=["loss", "accuracy"])
+
+    page = (out / "rules.md").read_text()
+    assert page.index("**First**") < page.index("| rule | load |") < page.index("**Second**")
+    assert "| rule | d = 1 |" not in page  # drawn instead
+    assert "(heatmap-2.png)" in page
+    assert {path.name for path in out.glob("*.png")} == {
+        *("curves.png", "curves-accuracy.png", "heatmap-2.png")
+    }
+
+
+def test_draws_a_table_as_points(tmp_path: Path) -> None:
+    out, _ = written(tmp_path, '[table]\nvalue = ["accuracy", "loss"]\nform = "points"\n', pdf=True)
+
+    assert "(points.png)" in (out / "rules.md").read_text()
+    assert (out / "points.png").read_bytes().startswith(b"\x89PNG")
+    pdf = (out / "points.pdf").read_bytes()
+    assert pdf.startswith(b"%PDF")
+    assert b"/Type3" not in pdf
+
+
+def test_shows_bytes_by_layer_of_device_processes(tmp_path: Path) -> None:
+    study = study_of(tmp_path, '[axis.rule]\n"mean" = {}\n"median" = {}\n', engine="processes")
+    stopped = replace(result(loss=[9]), failure="no replies in the first round")
+    runs = {0: stopped, 1: result(loss=[9, 8, 7])}
+
+    report = Report(made_up(study, lambda rule, seed: stopped if rule == "median" else runs[seed]))
+    report.write(tmp_path / "out")
+
+    assert "| mean | up | 5.0 | 10.0 | 20.0 |" in report.page()
+    assert "| median | up |" not in report.page()
+    assert (tmp_path / "out" / "bytes.png").read_bytes().startswith(PNG)
+
+
+def test_prints_tables_and_claims(
+    complete: tuple[Path, Results], capsys: pytest.CaptureFixture[str]
+) -> None:
+    out, results = complete
+
+    Report(results).print(out)
+
+    lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
+    assert any("0.755 ± 0.005 *" in line for line in lines)
+    assert lines[lines.index("FAILS  No") + 1 :][:3] == [
+        *("b: 2.000 ± 0.000 (0 of 2 seeds)", "Because.", "1 of 2 claims hold.")
+    ]
+    assert lines[-1] == f"results in {out}"
+
+
+def test_escapes_names_for_latex(tmp_path: Path) -> None:
+    study = study_of(tmp_path, '[axis.rule]\n"30 % & more_, −2^3" = {}\n', seeds=1)
+
+    latex = to_latex(Cells(made_up(study, lambda *_: result(loss=[9, 8])), study.tables[0]))
+
+    assert r"30 \% \& more\_, $-$2\^{}3 & 8 \\" in latex
+
+
+class TestFinishedRuns:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+        """Directories that `comlad run` left: two variants with two seeds each."""
+        directory = tmp_path_factory.mktemp("runs")
+        study: Study = study_of(
+            directory, '[axis.load]\n"d = 1" = {}\n"d = 2" = { coding.load = 2 }\n'
+        )
+        directories = []
+        for variant in study.variants():
+            for seed in study.seeds:
+                tables = {**variant.tables, "seed": seed, "name": str(variant)}
+                directories.append(directory / f"{variant} {seed}")
+                run_simulated(prepare(read_experiment(tables)), directories[-1])
+        return directories
+
+    def test_are_tabulated_by_experiment(self, runs: list[Path], tmp_path: Path) -> None:
+        tabulate_runs(runs, tmp_path / "out")
+
+        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        assert [line.split(" | ")[0] for line in lines[2:]] == ["| d = 1", "| d = 2"]
+        assert " ± " in lines[2]
+
+    def test_have_the_names_of_directories_if_theirs_are_equal(
+        self, runs: list[Path], tmp_path: Path
+    ) -> None:
+        copies = [tmp_path / "one", tmp_path / "other"]
+        for copy, run in zip(copies, runs[::2], strict=True):
+            shutil.copytree(run, copy)
+            summary = json.loads((copy / "summary.json").read_text())
+            summary["experiment"]["name"] = "same"
+            (copy / "summary.json").write_text(json.dumps(summary))
+
+        tabulate_runs(copies, tmp_path / "out")
+
+        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        assert [line.split(" | ")[0] for line in lines[2:]] == [f"| {copy}" for copy in copies]
+
+    def test_are_different_rows_if_their_names_differ(
+        self, runs: list[Path], tmp_path: Path
+    ) -> None:
+        copies = [tmp_path / "one", tmp_path / "other"]
+        for copy in copies:
+            shutil.copytree(runs[0], copy)
+            summary = json.loads((copy / "summary.json").read_text())
+            summary["experiment"]["name"] = copy.name
+            (copy / "summary.json").write_text(json.dumps(summary))
+
+        tabulate_runs(copies, tmp_path / "out")
+
+        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        assert [line.split(" | ")[0] for line in lines[2:]] == ["| one", "| other"]
+
+    def test_are_all_kept_if_name_and_seed_are_equal(
+        self, runs: list[Path], tmp_path: Path
+    ) -> None:
+        copy = shutil.copytree(runs[0], tmp_path / "copy")
+
+        tabulate_runs([runs[0], copy], tmp_path)
+
+        rows = read_csv(tmp_path / "results.csv")
+        assert [row["experiment"] for row in rows] == [str(runs[0]), str(copy)]
+
+    def test_must_have_the_same_seeds(self, runs: list[Path], tmp_path: Path) -> None:
+        with pytest.raises(ConfigError, match=r"seeds = 'd = 1: 0, 1; d = 2: 0': must be the same"):
+            tabulate_runs(runs[:3], tmp_path / "out")
+
+    def test_must_be_there(self, tmp_path: Path) -> None:
+        with pytest.raises(ConfigError, match="does not exist"):
+            tabulate_runs([tmp_path], tmp_path / "out")
+
+
+def test_ends_with_an_error_if_every_run_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_runner, "worker_processes", study_samples.thread)
+    path = study_samples.written(tmp_path)
+
+    with pytest.raises(RoundError, match="every run failed"):
+        run_study(path, Changes(["step.learning_rate=1e200"]), RunOptions(jobs=1), out=tmp_path)
+
+    assert "no longer finite" in (tmp_path / "rules.md").read_text()

@@ -1,0 +1,48 @@
+"""The key of a run follows the contents of its data."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from samples import tables
+
+from comlad.experiment import read_experiment
+from comlad_lab.study._file import Links
+from comlad_lab.study._run_result import result_key
+
+ON_DEVICES = {"data": "devices", "test": "test.csv"}
+
+
+@pytest.mark.parametrize(
+    ("problem", "data", "file", "counts"),
+    [
+        ({"data": "a.csv"}, None, "a.csv", True),
+        ({"data": "."}, None, "t10k-labels-idx1-ubyte.gz", True),
+        ({"data": "letters"}, None, "letters-train-images-idx3-ubyte", True),
+        ({"kind": "linear-regression", "arrays": "a.npz"}, None, "a.npz", True),
+        (ON_DEVICES, "{device}.csv", "test.csv", True),
+        (ON_DEVICES, "{device}.csv", "4.csv", True),
+        (ON_DEVICES, "sites.py:site_{device}", "sites.py", True),
+        ({"data": "."}, None, "notes.txt", False),
+        ({"data": "digits"}, None, "digits", False),
+    ],
+)
+def test_has_another_key_after_an_edit_of_the_data(
+    problem: dict[str, Any],
+    data: str | None,
+    file: str,
+    *,
+    counts: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    problem = {"kind": "softmax-regression", **problem}
+    experiment, keys = read_experiment(tables(problem=problem, coding=None), tmp_path), []
+
+    for text in "aba":
+        Path(file).write_text(text)
+        keys.append(result_key(experiment, "inprocess", Links(), data))
+
+    assert keys[0] == keys[2]
+    assert (keys[0] != keys[1]) == counts

@@ -1,0 +1,142 @@
+"""The search for the strongest attack."""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import study_samples
+from study_samples import result, study_of, thread
+
+from comlad.attacks import ATTACKS
+from comlad.errors import ConfigError
+from comlad_lab.study import Report, Results, RunOptions, RunResult, _runner, complete_study
+from comlad_lab.study._result_tables import search_rows
+from comlad_lab.study._workers import Job
+
+Outcome = Callable[[Job], RunResult]
+Searching = Callable[..., Results]
+
+
+@pytest.fixture
+def search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Searching:
+    """A function that completes a study; an outcome takes the place of training."""
+    monkeypatch.setattr(_runner, "worker_processes", thread)
+
+    def complete(tables: str, outcome: Outcome | None = None, shard: str | None = None) -> Results:
+        if outcome is not None:
+            monkeypatch.setattr(study_samples, "compute", outcome)
+        study = study_of(tmp_path, f"[search]\n{tables}")
+        results = complete_study(study, tmp_path, RunOptions(1, shard=shard, hidden=True))
+        assert results is not None
+        return results
+
+    return complete
+
+
+def chosen(results: Results) -> dict[str, str]:
+    return {label: str(trial) for trial in results.trials for label in trial.chosen_as}
+
+
+def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) -> None:
+    tables = 'budget = 10\n[axis.rule]\nkrum = { aggregator.kind = "krum" }'
+
+    results = search(tables)
+    again = search(tables, lambda job: RunResult(failure="repeated"))
+
+    defaults = {str(trial) for trial in results.trials if trial.is_default}
+    harm = {label: trial.harm for trial in results.trials for label in trial.chosen_as}
+    assert defaults == {*ATTACKS.kinds()} - {"shift"}
+    assert len(results.trials) == len(defaults) + 10
+    assert harm["searched"] > harm["best default"]
+    assert chosen(results)["searched"] in Report(results).page()
+    assert [*search_rows(again)] == [*search_rows(results)]
+
+
+def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
+    def outcome(job: Job) -> RunResult:
+        z = job.tables["attack"].get("z", 1000)
+        return result(accuracy=[0, abs(math.log(z / 3))])
+
+    results = search("", outcome)
+
+    assert results.each("accuracy")["searched"].max() < 0.1  # 0.69 at the start
+
+
+def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -> None:
+    first: list[int] = []
+
+    def outcome(job: Job) -> RunResult:
+        first.append(job.tables["seed"])
+        kind, is_first = job.tables["attack"]["kind"], job.tables["seed"] == first[0]
+        return result(loss=[1, 5 if kind == "zero" else 6 * (kind == "shift" and is_first)])
+
+    results = search("budget = 1", outcome)
+
+    assert chosen(results) == {"best default": "zero", "searched": "zero"}
+    assert "| zero | nothing stronger found |" in Report(results).page()
+    assert [seed for seed in first if seed in results.study.seeds] == [0, 1]
+
+
+def test_attacks_the_value_of_the_table_and_skips_a_baseline(search: Searching) -> None:
+    tables = """budget = 0
+    [table]
+    value = "loss"
+    last = 0.9
+    [axis.rule]
+    attacked = {}
+    baseline = { devices.byzantine = 0 }"""
+
+    def outcome(job: Job) -> RunResult:
+        loss = [1, 9, 0] if job.tables["attack"]["kind"] == "zero" else [1, 1, 1]
+        return result(loss=loss, accuracy=[1, 1, 1])
+
+    results = search(tables, outcome)
+
+    assert chosen(results)["searched"] == "zero"
+    assert {trial.method["rule"] for trial in results.trials} == {"attacked"}
+
+
+def test_prefers_an_attack_that_ends_the_run_to_one_that_cannot_run(search: Searching) -> None:
+    outcomes = {
+        "alie": RunResult(failure="does not fit"),
+        "gaussian": replace(result(loss=[1, math.nan]), failure="diverged"),
+    }
+
+    results = search(
+        "budget = 0", lambda job: outcomes.get(job.tables["attack"]["kind"], result(loss=[1, 2]))
+    )
+
+    assert chosen(results)["searched"] == "gaussian"
+
+
+def test_starts_from_the_attacks_of_the_file_with_the_tuned_parameter(search: Searching) -> None:
+    tables = """budget = 0
+    [tune]
+    axis = "step"
+    [axis]
+    step = { slow = {}, fast = { step.learning_rate = 0.5 } }
+    attack = { own = { attack.factor = -7.0 } }"""
+
+    def outcome(job: Job) -> RunResult:
+        factor, rate = job.tables["attack"].get("factor", 0), job.tables["step"]["learning_rate"]
+        return result(loss=[1, -factor / rate])
+
+    assert search(tables, outcome).each("loss")["searched"].tolist() == [14, 14]
+
+
+@pytest.mark.parametrize(
+    ("tables", "shard", "message"),
+    [
+        ("budget = -1", None, r"\[search\] budget = -1"),
+        ("[table]\nvalue = 'los'", None, "value = 'los'"),
+        ("by = 'los'", None, "by = 'los'"),
+        ("[axis.attack]\nsearched = {}", None, "must be left to search"),
+        ("[axis.f]\nnone = { devices.byzantine = 0 }", None, "must be at least 1 with search"),
+        ("", "1/2", "--shard"),
+    ],
+)
+def test_refuses(search: Searching, tables: str, shard: str | None, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        search(tables, lambda job: result(loss=[1, 1]), shard)

@@ -1,0 +1,282 @@
+"""Runs of a study: where they are computed, kept and found again."""
+
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+from study_samples import AXES, EXPERIMENT, result, study_of, thread, written
+
+from comlad.errors import ConfigError
+from comlad.experiment import read_experiment
+from comlad_lab.study import Changes, Results, RunOptions, RunResult, _runner, complete_study
+from comlad_lab.study._command import run_study
+from comlad_lab.study._file import Links, read_study
+from comlad_lab.study._run_result import Store, result_key, to_json
+from comlad_lab.study._workers import Job, compute, run_jobs, worker_processes
+
+# A rule that kills the first process that computes it.
+FATAL_ONCE = """
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+@dataclass(frozen=True)
+class FatalOnce:
+    def check(self, n, f):
+        pass
+
+    def __call__(self, vectors, context):
+        died = Path(__file__).with_name("died")
+        if not died.exists():
+            died.touch()
+            os._exit(1)
+        return vectors.mean(axis=0)
+"""
+TABLES = tomllib.loads(EXPERIMENT)["experiment"]
+
+
+def job(tables: Mapping[str, Any], engine: str = "inprocess") -> Job:
+    key = result_key(read_experiment(tables), engine, Links())
+    return Job(key, "", tables, Path(), engine)
+
+
+@pytest.fixture
+def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_runner, "worker_processes", thread)
+
+
+def test_bits_are_those_of_devices_that_take_part() -> None:
+    devices = TABLES["devices"]
+    all_devices, one = (
+        compute(job(TABLES | {"devices": devices | {"per_round": count}}))
+        for count in (devices["count"], 1)
+    )
+
+    assert all_devices.bits == one.bits
+
+
+@pytest.mark.integration
+def test_both_engines_give_the_same_model() -> None:
+    tables = {**TABLES, "devices": {"count": 3, "byzantine": 1}}
+    result = compute(job(tables, "inprocess"))
+    networked = compute(job(tables, "processes"))
+
+    assert result.failure is None
+    assert result.model_sha256 == networked.model_sha256
+    assert (result.rounds, result.uplink) == (networked.rounds, networked.uplink)
+    assert result.metrics == networked.metrics
+    assert "tcp" not in result.bytes["up"]
+
+
+def test_a_diverging_run_ends_with_its_reason() -> None:
+    found = compute(job({**TABLES, "step": {"learning_rate": 1e200}}))
+
+    assert found.has_begun
+    assert "no longer finite" in (found.failure or "")
+
+
+@pytest.mark.usefixtures("one_process")
+def test_reads_the_data_of_the_devices(tmp_path: Path) -> None:
+    for device in range(2):
+        (tmp_path / f"own-{device}.csv").write_text(f"x,label\n{device},0\n3,1\n")
+    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
+    experiment = {"rounds": 2, "devices": {"count": 2}, "step": {"learning_rate": 1.0}}
+    file = {"data": "own-{device}.csv", "experiment": {**experiment, "problem": problem}}
+    (tmp_path / "own.toml").write_text(tomli_w.dumps(file))
+
+    results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
+
+    assert results is not None
+    for run in results.runs[()]:
+        assert run.failure is None
+        assert run.final["loss"] < run.metrics["loss"][0]
+
+
+@pytest.mark.usefixtures("one_process")
+def test_reads_other_data_with_each_seed(tmp_path: Path) -> None:
+    for seed in range(2):
+        (tmp_path / f"own-{seed}.csv").write_text(f"x,label\n{seed + 1},0\n9,1\n")
+    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
+    experiment = {"rounds": 1, "devices": {"count": 1}, "step": {"learning_rate": 1.0}}
+    file = {"data": "own-{seed}.csv", "seeds": 2, "experiment": {**experiment, "problem": problem}}
+    (tmp_path / "own.toml").write_text(tomli_w.dumps(file))
+
+    results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
+
+    assert results is not None
+    first, second = results.runs[()]
+    assert first.failure is second.failure is None
+    assert first.model_sha256 != second.model_sha256
+
+
+def test_refuses_to_run_another_experiment_than_planned() -> None:
+    planned = job(TABLES)
+
+    found = compute(Job(planned.key, "", {**TABLES, "rounds": 5}, Path(), "inprocess"))
+
+    assert not found.has_begun
+    assert "differs from the study's" in (found.failure or "")
+
+
+class TestKey:
+    def test_depends_on_all_that_decides_the_result(self) -> None:
+        experiment = read_experiment(TABLES)
+        keys = {
+            result_key(experiment, "inprocess", Links()),
+            result_key(experiment, "processes", Links()),
+            result_key(experiment, "processes", Links(uplink="1mbit")),
+            result_key(read_experiment({**TABLES, "seed": 1}), "inprocess", Links()),
+        }
+
+        assert len(keys) == 4
+
+    def test_does_not_depend_on_the_name(self) -> None:
+        assert job({**TABLES, "name": "a"}).key == job({**TABLES, "name": "b"}).key
+
+    def test_depends_on_the_text_of_files_and_not_on_their_directory(self, tmp_path: Path) -> None:
+        keys = []
+        for name, text in (("a", FATAL_ONCE), ("b", FATAL_ONCE), ("c", f"{FATAL_ONCE}\n")):
+            (tmp_path / name).mkdir()
+            (tmp_path / name / "own.py").write_text(text)
+            kind = f"{tmp_path}/{name}/own.py:FatalOnce"
+            keys.append(job({**TABLES, "aggregator": {"kind": kind}}).key)
+
+        assert keys[0] == keys[1] != keys[2]
+
+
+class TestStore:
+    def test_gives_back_what_is_not_finite(self, tmp_path: Path) -> None:
+        found = compute(job({**TABLES, "step": {"learning_rate": 1e200}}))
+
+        Store(tmp_path).save("key", TABLES, found)
+
+        kept = Store(tmp_path).load("key")
+        assert kept is not None
+        assert repr(kept.metrics) == repr(found.metrics)
+        assert to_json(kept) == to_json(found)
+
+    def test_ignores_files_that_are_incomplete(self, tmp_path: Path) -> None:
+        store = Store(tmp_path)
+        store.save("key", TABLES, result(loss=[9, 1]))
+        file = tmp_path / "key.json"
+
+        file.write_text(file.read_text()[:-20])
+
+        assert store.load("key") is None
+
+
+@pytest.mark.usefixtures("one_process")
+class TestRunner:
+    def test_computes_no_run_twice(self, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+        path, out = written(tmp_path, AXES), tmp_path / "out"
+        run_study(path, Changes(), RunOptions(shard="1/3"), out=out)
+        first = sorted((out / "runs").iterdir())
+        assert 0 < len(first) < 8
+        assert "runs of other shards are missing" in capfd.readouterr().out
+        times = [file.stat().st_mtime_ns for file in first]
+
+        for shard in ("2/3", "3/3"):
+            run_study(path, Changes(), RunOptions(shard=shard), out=out)
+
+        assert [file.stat().st_mtime_ns for file in first] == times
+        assert len(list((out / "runs").iterdir())) == 8
+        assert (out / "table.md").exists()
+        run_study(path, Changes(), RunOptions(), out=out, dry_run=True)
+        assert "8 runs, 8 finished" in capfd.readouterr().out
+
+    def test_runs_equal_variants_once(self, tmp_path: Path) -> None:
+        axis = '[axis.rule]\n"default" = {}\n"mean" = { aggregator = { kind = "mean" } }\n'
+
+        results = self.complete(tmp_path, axis)
+
+        assert len(list((tmp_path / "out" / "runs").iterdir())) == 2
+        default, mean = results.runs.values()
+        assert default == mean
+
+    def test_a_variant_that_cannot_run_stops_nothing(
+        self, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        axis = '[axis.rule]\n"mean" = {}\n'
+        axis += '"krum" = { aggregator = { kind = "krum" }, devices.byzantine = 2 }\n'
+
+        results = self.complete(tmp_path, axis)
+
+        (mean, _), (krum, _) = results.runs.values()
+        assert mean.failure is None
+        assert (krum.failure or "").startswith("[aggregator]")
+        assert "krum: [aggregator]" in caplog.text
+
+    def test_refuses_a_study_of_which_nothing_can_run(self, tmp_path: Path) -> None:
+        with pytest.raises(ConfigError, match="load = 7"):
+            self.complete(tmp_path, '[axis.load]\n"d = 7" = { coding.load = 7 }\n')
+
+        assert not (tmp_path / "out").exists()
+
+    def test_tries_runs_again_that_could_not_begin(self, tmp_path: Path) -> None:
+        self.complete(tmp_path)
+        file, *_ = (tmp_path / "out" / "runs").iterdir()
+        Store(file.parent).save(file.stem, {}, RunResult(failure="no memory"))
+
+        (runs,) = self.complete(tmp_path).runs.values()
+
+        assert [run.failure for run in runs] == [None, None]
+
+    def test_tunes_on_other_seeds(self, tmp_path: Path) -> None:
+        axes = '[axis.rule]\n"mean" = {}\n"median" = { aggregator = { kind = "median" } }\n'
+        axes += '[axis.step]\n"slow" = { step.learning_rate = 1e-6 }\n"good" = {}\n'
+
+        results = self.complete(tmp_path, f'{axes}[tune]\naxis = "step"\n')
+
+        assert [*results.runs] == [("mean",), ("median",)]
+        assert {to: label for to, (label, _) in results.study.chosen.items()} == {
+            ("mean",): "good",
+            ("median",): "good",
+        }
+        assert len(list((tmp_path / "out" / "runs").iterdir())) == 2 * 2 * 2 + 2 * 2
+
+    def complete(self, directory: Path, text: str = "") -> Results:
+        study = study_of(directory, text)
+        results = complete_study(study, directory / "out", RunOptions(jobs=1, hidden=True))
+        assert results is not None
+        return results
+
+
+def test_repeats_a_run_whose_process_died(tmp_path: Path) -> None:
+    (tmp_path / "rules.py").write_text(FATAL_ONCE)
+    fatal = {**TABLES, "aggregator": {"kind": str(tmp_path / "rules.py:FatalOnce")}}
+    results = []
+
+    with worker_processes(1) as submit:
+        run_jobs(submit, [job(fatal), job(TABLES)], lambda _, result: results.append(result))
+
+    assert [result.failure for result in results] == [None, None]
+    assert (tmp_path / "died").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"jobs": 0}, "--jobs = 0: must be at least 1"),
+        ({"shard": "4/3"}, "--shard = '4/3': must be I/N with I from 1 to N"),
+        ({"shard": "3"}, "--shard = '3': must be I/N"),
+    ],
+)
+def test_refuses_invalid_options(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        RunOptions(**options)
+
+
+@pytest.mark.parametrize("address", ["tcp://host:1", "dask://host"])
+def test_refuses_an_address_that_is_no_scheduler(address: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="must be dask://HOST:PORT"):
+        complete_study(study_of(tmp_path), tmp_path / "out", RunOptions(on=address))
+
+
+def test_device_processes_are_not_for_a_cluster(tmp_path: Path) -> None:
+    study = study_of(tmp_path, engine="processes")
+
+    with pytest.raises(ConfigError, match=r'--on = .*: must be used with engine = "inprocess"'):
+        complete_study(study, tmp_path / "out", RunOptions(on="dask://localhost:1"))

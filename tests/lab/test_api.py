@@ -1,0 +1,386 @@
+"""Runs and studies from Python."""
+
+import subprocess
+import sys
+import tomllib
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tomli_w
+from document_text import code_blocks
+from samples import small, tables
+from study_samples import thread
+
+import comlad
+from comlad.aggregation import Aggregation, Median
+from comlad.engine import initial_state
+from comlad.errors import ConfigError, RoundError
+from comlad.runs import read_summary
+from comlad_lab.cli import main
+from comlad_lab.histogram import count_classes
+from comlad_lab.study import Report, _runner
+
+ROOT = Path(__file__).parents[2]
+MOMENTUM = tables("devices.count=3", estimator={"kind": "momentum"}, aggregator=None)
+DIGITS = {"kind": "softmax-regression", "data": "digits", "split": "label"}
+
+
+@dataclass(frozen=True)
+class Constant:
+    value: float
+
+    def check(self, n: int, f: int) -> None:
+        pass
+
+    def __call__(self, vectors: Any, context: Any) -> Any:
+        return np.full(vectors.shape[1], self.value)
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(_runner, "worker_processes", thread)
+
+
+@pytest.fixture
+def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Report, "figures", lambda _: {})
+
+
+def command(*options: str) -> dict[str, Any]:
+    """The summary of `comlad run` with the small experiment."""
+    Path("small.toml").write_text(tomli_w.dumps(tables()))
+    main(["run", "small.toml", "--engine", "inprocess", "--out", "command", *options])
+    return read_summary(Path("command")) or {}
+
+
+def test_has_one_version(capsys: pytest.CaptureFixture[str]) -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+
+    with pytest.raises(SystemExit):
+        main(["--version"])
+
+    assert capsys.readouterr().out == f"comlad {version}\n"
+    assert f"version {comlad.__version__}}}" in (ROOT / "CITATION.bib").read_text()
+
+
+def test_imports_its_names_when_first_used() -> None:
+    script = "import comlad, sys; assert not {'numpy', 'comlad_deploy'} & set(sys.modules)"
+
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+    assert all(hasattr(comlad, name) for name in comlad.__all__)
+
+
+class TestRun:
+    def test_gives_the_model_of_the_command_and_leaves_no_file(self) -> None:
+        expected = command("--set", "aggregator.kind=median", "--set", "seed=2")
+
+        results = [
+            comlad.run("small.toml", {"aggregator": Median(), "seed": np.int64(2)}),
+            comlad.run(tables(), {"aggregator.kind": "median", "seed": 2}),
+            comlad.run(tables(aggregator=Aggregation(Median()), seed=2)),
+        ]
+
+        assert {run.summary["model_sha256"] for run in results} == {expected["model_sha256"]}
+        assert results[0].metrics["loss"] == expected["loss"]["final"]
+        assert [*results[0].rounds["loss"]] == [*comlad.results.load("command")["loss"]]
+        assert {path.name for path in Path().iterdir()} == {"small.toml", "command"}
+
+    def test_takes_a_class_of_the_caller_in_this_process_only(self) -> None:
+        result = comlad.run(tables(), {"aggregator": Constant(2.0), "step.learning_rate": 1})
+
+        assert (result.model == -6).all()
+        assert result.summary["experiment"]["aggregator"]["kind"].endswith("test_api.Constant")
+        with pytest.raises(ConfigError, match="must be in a file for other processes"):
+            comlad.run(tables(aggregator=Constant(2.0)), engine="processes")
+
+    def test_merges_a_dict_without_a_kind(self) -> None:
+        before = {"before": [{"kind": "nnm"}]}
+
+        result = comlad.run(tables(aggregator=Median()), {"aggregator": before})
+
+        assert result.summary["experiment"]["aggregator"] == {"kind": "median", **before}
+
+    def test_refuses_a_parameter_that_is_no_field(self) -> None:
+        class Scaled(Median):
+            def __init__(self, factor: float = 1.0) -> None:
+                object.__setattr__(self, "factor", factor)
+
+        comlad.run(tables(), {"aggregator": Scaled()})
+        with pytest.raises(ConfigError, match=r"Scaled.factor = 2.0: would be lost"):
+            comlad.run(tables(), {"aggregator": Scaled(2.0)})
+
+    def test_says_how_the_data_is_split(self, caplog: pytest.LogCaptureFixture) -> None:
+        problem = {"kind": "softmax-regression", "alpha": 100}
+
+        assert "device keeps one subset" in repr(comlad.run(tables(problem=problem, coding=None)))
+        assert "alpha has no effect" in caplog.text
+
+    def test_works_in_a_thread(self) -> None:
+        with ThreadPoolExecutor(1) as threads:
+            assert threads.submit(comlad.run, tables()).result().summary["rounds"] == 3
+
+    def test_is_ended_by_an_exception_and_resumed_without_loss(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        def prune(rounds: int, metrics: Mapping[str, float | None]) -> None:
+            raise LookupError(rounds, *metrics)
+
+        with pytest.raises(LookupError, match=r"\(1, 'loss'"):
+            comlad.run(MOMENTUM, out="a", on_round=prune)
+        with pytest.raises(LookupError, match=r"\(2, 'loss'"):
+            comlad.run(MOMENTUM, out="a", on_round=prune, resume=True)
+
+        assert (
+            comlad.run(MOMENTUM, out="a", resume=True).model == comlad.run(MOMENTUM).model
+        ).all()
+        assert "resumed" not in caplog.text
+
+    @pytest.mark.long
+    def test_says_that_processes_lose_their_momentum(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        comlad.run(MOMENTUM, out="a")
+
+        result = comlad.run(MOMENTUM, {"rounds": 5}, out="a", resume=True, engine="processes")
+        comlad.run(MOMENTUM, {"rounds": 7}, out="a", resume=True)
+
+        for rounds in (3, 5):
+            assert f"{rounds} rounds without the devices' state of [estimator] mom" in caplog.text
+        assert "estimator state of 3 of the devices" in repr(result)
+
+    def test_raises_if_it_diverges(self) -> None:
+        with pytest.raises(RoundError, match="diverged"):
+            comlad.run(tables("step.learning_rate=1e200"))
+
+    def test_draws_the_evaluated_rounds(self) -> None:
+        result = comlad.run(tables("evaluation.every=2"))
+
+        assert np.array_equal(result.figure("loss").axes[0].lines[0].get_xdata(), [2, 3])
+        with pytest.raises(ConfigError, match="must have classes"):
+            result.class_histogram()
+
+
+class TestStartFrom:
+    def test_begins_with_the_saved_model(self, caplog: pytest.LogCaptureFixture) -> None:
+        clean = comlad.run(tables(), out="clean")
+
+        summary = command("--start-from", "clean")
+
+        assert summary["loss"]["initial"] == clean.metrics["loss"]
+        assert "another seed" not in caplog.text
+
+    def test_holds_out_the_same_samples_with_other_devices(self) -> None:
+        clean = comlad.run(tables(problem=DIGITS, coding=None), {"devices.byzantine": 0}, out="a")
+
+        attacked = comlad.run(tables(problem=DIGITS, coding=None), start_from="a")
+
+        assert attacked.summary["initial"]["loss"] == pytest.approx(clean.metrics["loss"], 1e-12)
+        assert attacked.summary["initial"]["accuracy"] == clean.metrics["accuracy"]
+
+    def test_warns_of_more_held_out_samples(self, caplog: pytest.LogCaptureFixture) -> None:
+        comlad.run(tables(problem=DIGITS), out="a")
+
+        for held_out in (0.2, 0.5):
+            comlad.run(tables(problem=DIGITS), {"problem.held_out": held_out}, start_from="a")
+
+        assert caplog.text.count("held_out must be the same, 0.2") == 1
+
+    @pytest.mark.usefixtures("no_figures")
+    @pytest.mark.parametrize("name", ["clean-{size}.npy", "clean-{size}-{seed}.npy"])
+    def test_is_one_row_for_each_saved_model(self, name: str) -> None:
+        losses: dict[int, list[float]] = {0: [], 100: []}
+        for out, size, seed in [("a", 0, 0), ("b", 100, 1), ("c", 100, 0), ("d", 0, 1)]:
+            np.save(start := name.format(size=size, seed=seed), np.full(6, size))
+            run = comlad.run(tables(seed=seed), start_from=start, out=out)
+            losses[size].append(run.metrics["loss"])
+
+        main(["study", *"abcd", "--out", "all"])
+
+        rows = comlad.results.load("all").groupby("experiment")["loss"].sum()
+        assert [*rows] == pytest.approx([*map(sum, losses.values())])
+
+    def test_keeps_the_scales_that_devices_stated(self) -> None:
+        def means(factor: int, **options: Any) -> Any:
+            for device in range(5):
+                rows = [f"{factor * i},{i % 2}" for i in range(8)]
+                Path(f"{device}.csv").write_text("\n".join(["x,label", *rows]))
+            problem = {
+                "kind": "softmax-regression",
+                "data": "devices",
+                "columns": ["x"],
+                "classes": 2,
+            }
+            run = comlad.run(tables(problem=problem, coding=None), data="{device}.csv", **options)
+            return run.summary["experiment"]["problem"]["means"]
+
+        assert means(1, out="clean") == means(9, start_from="clean") != means(9)
+
+    def test_warns_of_other_data_and_keeps_the_saved_model(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        clean = comlad.run(tables(), out="clean")
+
+        with pytest.raises(ConfigError, match="has the model of start_from"):
+            comlad.run(tables(seed=2), start_from="clean", out="clean")
+
+        assert "drew its data with another seed, 1" in caplog.text
+        assert (np.load("clean/model.npy") == clean.model).all()
+
+    @pytest.mark.parametrize(
+        ("model", "reason"),
+        [([1.0], r"must be \(6,\)"), ([np.nan] * 6, "finite"), ([None] * 6, "or a .npy file")],
+    )
+    def test_refuses_other_files(self, model: Any, reason: str) -> None:
+        np.save("model.npy", model)
+
+        with pytest.raises(ConfigError, match=reason):
+            comlad.run(tables(), start_from="model.npy")
+
+    @pytest.mark.usefixtures("no_figures")
+    def test_is_run_again_by_a_study_if_the_model_has_changed(self) -> None:
+        study, losses = {"seeds": [4], "experiment": tables(start_from="{seed}.npy")}, set()
+
+        for value in (0.0, 1.0):
+            np.save("4.npy", np.full(6, value))
+            losses.add(comlad.study(study).runs["loss"][0])
+
+        assert len(losses) == 2
+
+
+class TestStudy:
+    @pytest.mark.usefixtures("no_figures")
+    def test_has_its_runs_in_memory_and_in_files(self) -> None:
+        axis = {"rule": {"0.10": {}, "None": {"aggregator": Median()}}}
+
+        result = comlad.study({"experiment": tables(), "axis": axis}, {"rounds": 2}, seeds=2)
+
+        assert comlad.results.load("out/study").drop(columns="study").equals(result.runs)
+        assert result.runs["loss"][1] == comlad.run(tables(rounds=2)).metrics["loss"]
+        assert result.table["mean"][0] == result.runs["loss"][:2].mean()
+        assert Path("out/study/table.md").read_text() in repr(result)
+
+    @pytest.mark.parametrize("keys", [{"table": {"value": "los"}}, {"curves": ["los"]}])
+    def test_tells_a_misspelt_value_before_any_run(self, keys: dict[str, Any]) -> None:
+        with pytest.raises(ConfigError, match="'los': must be one of loss"):
+            comlad.study({"experiment": tables(), **keys})
+
+        assert not Path("out").exists()
+
+    @pytest.mark.usefixtures("no_figures")
+    def test_runs_again_after_an_edit_of_the_data(self) -> None:
+        experiment, losses = tables(problem={**DIGITS, "data": "a.npz"}), set()
+
+        for classes in (2, 3):
+            np.savez("a.npz", features=np.eye(20), labels=np.arange(20) % classes)
+            losses.add(comlad.study({"experiment": experiment}, seeds=1).runs["loss"][0])
+
+        assert len(losses) == 2
+
+    def test_lists_runs_without_data_as_invalid(self, capsys: pytest.CaptureFixture[str]) -> None:
+        for device in range(3):
+            np.savez(f"{device}.npz", features=np.eye(4), labels=np.arange(4) % 2)
+        problem = {"kind": "softmax-regression", "data": "devices", "shape": [4], "classes": 2}
+        study = {
+            "data": "{device}.npz",
+            "experiment": tables(problem=problem, coding=None, aggregator=None),
+            "axis": {"n": {"three": {"devices": {"count": 3}}, "five": {}}},
+        }
+        Path("own.toml").write_text(tomli_w.dumps(study))
+
+        main(["study", "own.toml", "--dry-run", "--seeds", "1"])
+
+        three, five, total = capsys.readouterr().out.splitlines()
+        assert three == "missing   three, seed 0"
+        assert five.startswith("invalid   five, seed 0: ")
+        assert total == "2 runs, 0 finished, 1 cannot begin"
+
+    def test_draws_the_classes_of_each_split(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(Report, "write", lambda *_: None)
+        axes = {"split": {"label": {}, "iid": {"problem": {"split": "iid"}}}, "rule": {"a": {}}}
+        study = {"experiment": tables(problem=DIGITS), "axis": axes, "histogram": True}
+
+        label, iid = comlad.study(study, seeds=1).figure("classes").axes
+
+        assert iid.get_title("left") == "iid, seed 0"
+        assert len(label.patches) < len(iid.patches) == 5 * 10
+
+
+def test_counts_the_classes_of_each_device() -> None:
+    prepared = small("devices.byzantine=[4]", problem=DIGITS, coding={"tasks": "fixed"})
+    train: Any = prepared.data.train
+
+    found = count_classes(prepared)
+
+    assert found is not None
+    subsets = np.split(train["labels"], train["sizes"].cumsum()[:-1])
+    assert np.array_equal(found.counts, [np.bincount(own, minlength=10) for own in subsets])
+    assert found.byzantine == {4}
+
+
+@pytest.mark.parametrize("kind", ["softmax-regression", "logistic-regression"])
+def test_counts_classes_by_their_names(kind: str, tmp_path: Path) -> None:
+    np.savez(tmp_path / "data.npz", features=np.eye(40), labels=[1] * 30 + [2] * 10)
+
+    found = count_classes(small(problem={"kind": kind, "data": str(tmp_path / "data.npz")}))
+
+    assert found is not None
+    counts = dict(zip(found.classes, found.counts.sum(axis=0), strict=True))
+    assert counts.keys() == {"1", "2"}
+    assert counts["1"] > counts["2"]
+
+
+def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> None:
+    np.save(start := tmp_path / "model.npy", np.zeros(650))
+    prepared = small(
+        f"start_from={start}",
+        problem={**DIGITS, "weights": "samples"},
+        coding={"tasks": "fixed"},
+        aggregator={"kind": "median"},
+    )
+
+    assert initial_state(prepared).samples == dict(enumerate(prepared.data.train["sizes"]))
+
+
+@pytest.mark.long
+def test_page_runs_as_a_script_without_a_main_guard() -> None:
+    blocks = code_blocks((ROOT / "docs/python.md").read_text("utf-8"), "python")
+    script = "\n".join([*blocks, "assert search.best_value > 0.1"])
+    Path("script.py").write_text(script.replace('"rounds": 100', '"rounds": 10'))
+
+    subprocess.run([sys.executable, "script.py"], check=True)
+
+    assert Path("accuracy.pdf").read_bytes().startswith(b"%PDF")
+
+
+@pytest.mark.long
+def test_notebook_shows_progress_figures_and_tables() -> None:
+    import nbformat
+    from nbclient import NotebookClient
+
+    notebook = nbformat.read(ROOT / "docs/notebook.ipynb", 4)
+    notebook.cells[1].source = notebook.cells[1].source.replace('"rounds": 200', '"rounds": 20')
+    notebook.cells[6].source = notebook.cells[6].source.replace('"seeds": 5', '"seeds": 1')
+    both = f"a, b = (comlad.run({MOMENTUM}, engine=e) for e in ('processes', 'inprocess'))\n"
+    notebook.cells.append(nbformat.v4.new_code_cell(both + "assert (a.model == b.model).all()"))
+    client, messages = NotebookClient(notebook), []
+    process = client.process_message
+
+    def record(message: Any, *others: Any) -> Any:
+        messages.append(str(message["content"]))
+        return process(message, *others)
+
+    client.process_message = record
+    client.execute()
+
+    run, classes, table, curves = (notebook.cells[i].outputs[-1].data for i in (1, 2, 6, 7))
+    assert "<img" in run["text/html"]
+    assert "image/png" in classes.keys() & curves.keys()
+    assert "| NNM + Krum |" in table["text/markdown"]
+    assert all(f'max="{total}"></progress>' in "".join(messages) for total in (20, 9))

@@ -1,0 +1,34 @@
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+
+from comlad_lab.listing import REGISTRIES, parameter_meanings, parts_page
+
+ROOT = Path(__file__).parents[2]
+PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
+
+
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.__name__)
+class TestEveryPart:
+    def test_documents_every_parameter(self, part: type) -> None:
+        assert list(parameter_meanings(part)) == [field.name for field in fields(part)]
+
+    def test_has_a_summary_of_one_line(self, part: type) -> None:
+        first, *_ = (part.__doc__ or "").split("\n\n")
+
+        assert "\n" not in first
+        assert first.endswith(".")
+
+
+def test_page_has_a_section_for_every_part() -> None:
+    page = parts_page()
+
+    for registry in REGISTRIES.values():
+        for kind in registry.builtin:
+            assert f"\n### {kind}\n" in page
+
+
+def test_page_is_the_one_in_docs() -> None:
+    """After a change of a docstring: comlad list --markdown > docs/algorithms.md."""
+    assert (ROOT / "docs" / "algorithms.md").read_text("utf-8") == parts_page()

@@ -1,0 +1,366 @@
+"""`comlad run` on a person's own data gives the right model, or says what is wrong."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import tomli_w
+from own_tables import experiment_on, patients, run_on
+from sklearn.datasets import load_wine
+from sklearn.linear_model import LinearRegression
+
+import comlad
+from comlad.compression import COMPRESSORS
+from comlad.errors import ConfigError
+from comlad.experiment import prepare, read_experiment, run_warnings, with_device_data
+from comlad.problems import RidgeRegression
+from comlad.runs import RunReader
+from comlad.session import simulate
+from comlad.wire import decode_welcome, encode_dataset, encode_welcome, parse_response
+from comlad_lab.cli import main
+
+Capture = pytest.CaptureFixture[str]
+
+MLP = {"kind": "torch", "model": "mlp", "device": "cpu"}
+NETS = """
+from torch import nn
+
+class Text(nn.EmbeddingBag):
+    def forward(self, codes):
+        return super().forward(codes.long())
+
+def text():
+    return Text(10, 2)
+
+def normalised():
+    return nn.Sequential(nn.BatchNorm1d(2, track_running_stats=False), nn.Linear(2, 2))
+"""
+
+
+def warnings_of(directory: Path, problem: dict[str, Any], **changes: Any) -> list[str]:
+    return run_warnings(prepare(read_experiment(experiment_on(problem, **changes), directory)))
+
+
+def test_logistic_regression_finds_a_threshold(tmp_path: Path) -> None:
+    patients(smokers=0).drop(columns="smoker").to_csv(tmp_path / "my.csv", index=False)
+
+    summary = run_on(
+        tmp_path, {"kind": "logistic-regression", "data": "my.csv"}, rate=8, rounds=100
+    )
+
+    assert summary["accuracy"] == 1
+
+
+def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
+    pytest.importorskip("pyarrow")
+    features, labels = load_wine(return_X_y=True, as_frame=True)
+    table = features.assign(label=labels).set_axis(np.arange(len(labels)) ** 2)
+    table.to_csv(tmp_path / "my.csv", index=False)
+    table.to_csv(tmp_path / "my.tsv", index=False, sep="\t")
+    table.to_parquet(tmp_path / "my.parquet")  # with the index
+    np.savez(tmp_path / "my.npz", features=features, labels=labels)
+    (tmp_path / "my.py").write_text(
+        "from sklearn.datasets import load_wine\n"
+        "def data():\n"
+        "    features, labels = load_wine(return_X_y=True, as_frame=True)\n"
+        "    return features, labels.astype(str)\n"
+    )
+
+    sources = "wine", "my.csv", "my.tsv", "my.parquet", "my.npz", "./my.py:data"
+    summaries = [run_on(tmp_path, {"data": data}, rounds=5) for data in sources]
+
+    assert len({summary["model_sha256"] for summary in summaries}) == 1
+    assert summaries[0]["accuracy"] > 0.9
+    assert "warnings" not in summaries[0]
+
+
+def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
+    (warning,) = run_on(tmp_path, {"data": "wine", "standardise": False}, rounds=3)["warnings"]
+
+    assert warning.startswith("the loss rose from 1.1 to ")
+    assert warning.endswith("try a smaller learning rate, or [problem] standardise = true")
+    assert f"  warning   {warning}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "problem",
+    [{}, {"kind": "logistic-regression"}, pytest.param(MLP, marks=pytest.mark.torch)],
+)
+def test_class_weights_find_a_rare_class(
+    tmp_path: Path, problem: dict[str, Any], capsys: Capture
+) -> None:
+    is_ill = np.arange(1000) < 30
+    marker = np.random.default_rng(0).normal(1.5 * is_ill)
+    table = pd.DataFrame({"marker": marker, "label": np.where(is_ill, "Yes", "No")})
+    table.to_csv(tmp_path / "my.csv", index=False)
+    problem = problem | {"data": "my.csv", "held_out": 0.5}
+
+    plain = run_on(tmp_path, problem, rounds=10, rate=0.1)
+    weighted = run_on(tmp_path, problem | {"class_weights": "balanced"}, rate=0.3)
+
+    assert plain["accuracy"] > 0.95
+    assert "balanced 0.5000\n  recall    No: 1.00, Yes: 0.00\n" in capsys.readouterr().out
+    assert "finds 0% of the samples of class Yes: [problem] class_weights" in plain["warnings"][0]
+    assert min(weighted["recall"].values()) > 0.5
+
+
+def test_warns_of_labels_that_are_spelt_differently(tmp_path: Path) -> None:
+    table = patients(20).assign(label=["No ", "no", "NO", "No", "Yes"] * 4)
+    table.to_csv(tmp_path / "my.csv", index=False)
+
+    expected = ["the labels 'NO', 'No', 'no' are 3 classes: must be spelt alike if they are one"]
+    assert warnings_of(tmp_path, {"data": "my.csv"}) == expected
+    assert warnings_of(tmp_path, {"data": "devices", "test": "my.csv"}) == expected
+
+
+def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
+    patients().assign(label=np.arange(400) % 59).to_csv(tmp_path / "my.csv", index=False)
+
+    (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
+
+    assert "59 whole numbers from 0 to 58, each taken for a class: is it a regression?" in warning
+    assert warnings_of(tmp_path, {"data": "my.csv", "classes": 59}) == []
+    with pytest.raises(ConfigError, match="is it a regression"):
+        warnings_of(tmp_path, {"data": "my.csv", "kind": "logistic-regression"})
+
+
+@pytest.mark.parametrize(
+    ("data", "rate", "rounds", "expected"),
+    [("breast-cancer", 30, 60, "the loss exploded from 0.693"), ("iris", 7, 3, "but rose again")],
+)
+def test_says_that_the_loss_was_unsteady(
+    data: str, rate: float, rounds: int, expected: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    loss = comlad.run(experiment_on({"data": data}, rate, rounds=rounds)).summary["loss"]
+
+    assert loss["final"] < loss["initial"]
+    assert caplog.text.count(expected) == 1
+
+
+def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path) -> None:
+    rows, labels = np.array([[0], [1]] * 4), np.array([0, 1] * 4)
+    np.savez(
+        tmp_path / "my.npz",
+        features=rows,
+        labels=labels,
+        test_features=rows,
+        test_labels=np.sort(labels),
+    )
+
+    two, three = (run_on(tmp_path, {"data": "my.npz", "classes": k})["warnings"] for k in (2, 3))
+
+    assert two == ["the balanced accuracy is 0.50: guessing has 0.50"]
+    assert three == ["no held-out sample is of class 2: the metrics say nothing about it"]
+
+
+def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:
+    table = patients().sort_values("age").assign(id=range(400), rare=np.arange(400) == 7)
+    table.assign(age=table.age.mask(table.id < 20, -999)).to_csv(tmp_path / "0.csv", index=False)
+    table.assign(age=table.age * 365).to_csv(tmp_path / "days.csv", index=False)
+    tables = experiment_on({"data": "devices", "test": "days.csv"}, devices={"count": 1})
+
+    ids, codes = warnings_of(tmp_path, {"data": "0.csv"})
+    prepared = with_device_data(prepare(read_experiment(tables, tmp_path)), f"{tmp_path}/0.csv")
+
+    assert ids.startswith("id: different whole numbers")
+    assert codes.startswith("age: a few extreme values")
+    unit = "age: values in test are far from the devices': must have the same unit"
+    assert run_warnings(prepared) == [unit, codes, ids]
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        ('1,"2\n3,4', "quotes only around whole values"),
+        ('1,"2\n3,4"', "line 4 ends a value of several lines"),
+        ("70_80,1", "line 3 has '70_80'"),
+        ("1,<5", "sample 2 has '<5'"),
+    ],
+)
+def test_refuses_values_that_would_be_misread(tmp_path: Path, lines: str, message: str) -> None:
+    (tmp_path / "my.csv").write_text(f"age,label\n1,1\n{lines}\n")
+
+    with pytest.raises(ConfigError, match=message):
+        warnings_of(tmp_path, {"kind": "ridge-regression", "data": "my.csv"})
+
+
+def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
+    table, start = patients(), str(tmp_path / "out")
+    table.to_csv(tmp_path / "my.csv", index=False)
+    run_on(tmp_path, {"data": "my.csv"}, rounds=1)
+    others = {
+        "the columns age, smoker": table[["smoker", "age", "label"]],
+        "the classes No, Yes": table.replace({"Yes": "Ill"}),
+        "other means": table[table.age > 50],
+    }
+
+    assert warnings_of(tmp_path, {"data": "my.csv"}, start_from=start) == []
+    for expected, other in others.items():
+        other.to_csv(tmp_path / "my.csv", index=False)
+        assert expected in warnings_of(tmp_path, {"data": "my.csv"}, start_from=start)[0]
+
+
+def test_a_study_warns_once_until_the_table_is_mended(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file, out = tmp_path / "study.toml", str(tmp_path / "out")
+    experiment = experiment_on({"data": "my.csv"}, rounds=2, devices={"count": 20, "tolerate": 4})
+    sparse = {"kind": "random-sparsification", "keep": 1}
+    cases = {
+        "sparse": {"compressor": sparse, "aggregator": {"kind": "median"}},
+        "unscaled": {"problem": {"standardise": False}},
+    }
+    study = {
+        "name": "s",
+        "seeds": 2,
+        "curves": [],
+        "experiment": experiment,
+        "axis": {"case": cases},
+    }
+    file.write_text(tomli_w.dumps(study))
+    patients().assign(id=range(400)).to_csv(tmp_path / "my.csv", index=False)
+
+    main(["study", str(file), "--out", out, "--jobs", "1"])
+    patients().to_csv(tmp_path / "my.csv", index=False)
+    comlad.study(file, out=out, jobs=1)
+
+    assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: different") == 1
+    assert caplog.text.count("hardly moves") == caplog.text.count("the loss rose") == 2
+
+
+class TestRegression:
+    @pytest.fixture(autouse=True)
+    def _costs(self, tmp_path: Path) -> None:
+        table = patients()
+        costs = np.random.default_rng(1).normal(1e5 + 900 * table.age + 2e4 * table.smoker, 5000)
+        table.assign(label=costs).to_csv(tmp_path / "my.csv", index=False)
+
+    def test_has_the_errors_of_least_squares(self, tmp_path: Path, capsys: Capture) -> None:
+        data = RidgeRegression(data=str(tmp_path / "my.csv"), standardise=False).load(2, 0)
+        fitted = LinearRegression().fit(data.train["features"], data.train["labels"])
+        features, labels = data.held_out["features"], data.held_out["labels"]
+
+        metrics = run_on(tmp_path, {"kind": "ridge-regression", "data": "my.csv"})["metrics"]
+
+        error = np.sqrt(np.mean((fitted.predict(features) - labels) ** 2))
+        assert metrics == pytest.approx({"r2": fitted.score(features, labels), "rmse": error})
+        assert f"R²        {metrics['r2']:.4g}" in capsys.readouterr().out
+
+    def test_splits_numbers_in_random_proportions(self, tmp_path: Path) -> None:
+        data = RidgeRegression(data=str(tmp_path / "my.csv"), split="dirichlet").load(4, 0)
+
+        assert data.train["sizes"].min() > 10
+
+    @pytest.mark.torch
+    def test_of_a_network_has_scaled_labels(self, tmp_path: Path) -> None:
+        summary = run_on(tmp_path, MLP | {"data": "my.csv", "loss": "mse"}, rate=0.02)
+
+        assert summary["metrics"]["r2"] > 0.85
+
+    @pytest.mark.parametrize(
+        ("kind", "every"), [("identity", 1), *((kind, 100) for kind in COMPRESSORS.builtin)]
+    )
+    def test_says_that_it_diverged(
+        self, tmp_path: Path, kind: str, every: int, capsys: Capture
+    ) -> None:
+        """In the loss, or between two evaluations in the vectors of any compressor."""
+        problem = {"kind": "ridge-regression", "data": "my.csv"}
+        keys = {"top-k": {"keep": 2}, "random-sparsification": {"keep": 2}, "qsgd": {"levels": 4}}
+        keys["turns"], biased = {"keep": 2}, ("top-k", "scaled-sign", "turns", "chunk-quantization")
+        parts = {
+            "compressor": {"kind": kind, **keys.get(kind, {})},
+            "estimator": {"kind": "ef21" if kind in biased else "plain"},
+        }
+
+        with pytest.raises(SystemExit, match="1"):
+            run_on(tmp_path, problem, rate=1e20, evaluation={"every": every}, **parts)
+
+        error = capsys.readouterr().err
+        assert "diverged" in error
+        assert "try a smaller learning rate" in error
+        if every == 1:
+            list((reader := RunReader(tmp_path / "out")).read())
+            assert reader.status().state == "failed"  # as a server says
+
+
+@pytest.mark.parametrize("rule", ["trimmed-mean", "median"])
+@pytest.mark.parametrize(
+    ("compressor", "estimator", "is_stuck"),
+    [
+        ({}, "plain", True),
+        ({}, "momentum", True),
+        ({"index": "common"}, "plain", False),
+        ({"keep": 0.7}, "plain", False),
+    ],
+)
+def test_warns_if_the_rule_removes_sparse_vectors(
+    rule: str, compressor: dict[str, Any], estimator: str, is_stuck: bool
+) -> None:
+    tables = experiment_on(
+        {"data": "wine"},
+        rounds=10,
+        devices={"count": 20, "tolerate": 4},
+        compressor={"kind": "random-sparsification", "keep": 0.05, **compressor},
+        estimator={"kind": estimator},
+        aggregator={"kind": rule},
+    )
+    prepared = prepare(read_experiment(tables))
+
+    *_, (state, _) = simulate(prepared)
+
+    assert any("hardly moves" in warning for warning in run_warnings(prepared)) == is_stuck
+    assert (np.count_nonzero(state.model) < 4) == is_stuck
+
+
+@pytest.mark.torch
+class TestNetworks:
+    @pytest.fixture(autouse=True)
+    def _nets(self, tmp_path: Path) -> None:
+        (tmp_path / "nets.py").write_text(NETS)
+
+    @pytest.mark.parametrize("dtype", [np.uint8, np.int64])
+    def test_codes_reach_an_embedding(self, tmp_path: Path, dtype: type) -> None:
+        labels = np.arange(60) % 2
+        codes = 2 * np.random.default_rng(0).integers(0, 5, (60, 6)) + labels[:, None]
+        np.savez(tmp_path / "my.npz", features=codes.astype(dtype), labels=labels)
+
+        summary = run_on(tmp_path, MLP | {"model": "./nets.py:text", "data": "my.npz"}, rate=5)
+
+        assert summary["accuracy"] == 1
+
+    def test_channels_may_be_last(self, tmp_path: Path) -> None:
+        images = np.random.default_rng(0).integers(0, 256, (10, 3, 6, 8), np.uint8)
+        digests = set()
+
+        for features in (images, images.transpose(0, 2, 3, 1)):
+            np.savez(tmp_path / "my.npz", features=features, labels=[0, 1] * 5)
+            summary = run_on(tmp_path, MLP | {"model": "cnn", "data": "my.npz"}, rounds=1)
+            digests.add(summary["model_sha256"])
+
+        assert len(digests) == 1
+
+    @pytest.mark.parametrize(
+        ("model", "features", "message"),
+        [
+            ("normalised", [[1, 2]], "a batch of one sample, since device 0 has one sample"),
+            ("text", [[1, 2], [3, 77], [1, 1]], "features from 1 to 77"),
+        ],
+    )
+    def test_samples_that_make_no_batch_are_refused_before_the_run(
+        self, tmp_path: Path, model: str, features: list[list[int]], message: str
+    ) -> None:
+        labels = np.zeros(len(features), np.int64)
+        arrays: dict[str, Any] = {"features": np.array(features, np.float32), "labels": labels}
+        np.savez(tmp_path / "own.npz", **arrays)
+        problem = {"model": f"./nets.py:{model}", "data": "devices", "shape": [2], "classes": 2}
+        tables = experiment_on(MLP | problem, devices={"count": 1})
+        prepared = prepare(read_experiment(tables, tmp_path))
+        sent = parse_response(encode_welcome(prepared, [0], encode_dataset({}).digest()))
+        welcome = decode_welcome(sent.welcome, code=[tmp_path])
+
+        with pytest.raises(ConfigError, match=f"must accept {message}"):
+            welcome.group(arrays | {"sizes": np.array([len(labels)])})  # before Ready
+        with pytest.raises(ConfigError, match=f"must accept {message}"):
+            with_device_data(prepared, str(tmp_path / "own.npz"))

@@ -1,0 +1,86 @@
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comlad_lab.text import describe_summary, readable_bytes, with_error
+
+SUMMARY: dict[str, Any] = {
+    "experiment": {"name": "small", "evaluation": {"samples": "all"}},
+    "rounds": 3,
+    "wall_seconds": 1.0,
+    "engine": "processes",
+    "loss": {"initial": 2.0, "final": 1.0},
+    "bytes": {
+        "up": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
+        "down": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
+    },
+    "faults": {"rejected": 0, "missing": 0, "stray": 0, "strangers": 0},
+    "model_sha256": "00",
+}
+OVERHEAD = {"messages": 3, "grpc_prefix": 15, "http2_frames": 27, "rest": 208}
+PACKETS = {"packets": 10, "packet_headers": 660}
+
+
+def described(**entries: Any) -> list[str]:
+    return describe_summary({**SUMMARY, **entries}, Path("out")).splitlines()
+
+
+def test_lists_bytes_by_direction_and_layer() -> None:
+    assert "  up        payload 900 B, message 950 B, tcp 1.20 kB, link 1.86 kB" in described()
+
+
+def test_says_after_how_many_rounds_the_loss_was_measured() -> None:
+    assert "  loss      2 -> 1" in described()
+    assert "  loss      2 -> 1 after 2 rounds" in described(evaluated=2)
+
+
+def test_says_on_how_many_samples_the_model_was_evaluated() -> None:
+    line = "  evaluated on at most 5,000 training and 5,000 held-out samples"
+
+    assert line not in described()
+    assert line in described(experiment={"name": "small", "evaluation": {"samples": 5000}})
+
+
+def test_explains_the_bytes_between_two_layers() -> None:
+    lines = described(overhead={"up": OVERHEAD, "down": {**OVERHEAD, **PACKETS}})
+
+    up = next(index for index, line in enumerate(lines) if line.startswith("  up"))
+    overhead = "            3 messages: gRPC 15 B, HTTP/2 frames about 27 B, other 208 B"
+    assert lines[up + 1] == overhead
+    assert lines[up + 3] == f"{overhead}; 10 packets: headers 660 B"
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [
+        (0, "0 B"),
+        (999, "999 B"),
+        (1000, "1.00 kB"),
+        (99_960, "100 kB"),
+        (999_600, "1.00 MB"),
+        (3_127_036, "3.13 MB"),
+        (123_400_000_000, "123 GB"),
+    ],
+)
+def test_writes_bytes_with_three_digits(count: int, text: str) -> None:
+    assert readable_bytes(count) == text
+
+
+@pytest.mark.parametrize(
+    ("mean", "error", "text"),
+    [
+        (0.74213, 0.0219, "0.742 ± 0.022"),
+        (1.00003, 1e-5, "1.000030 ± 0.000010"),
+        (1234.5, 67.8, "1234 ± 68"),
+        (2e9, 1e9, "(2.0 ± 1.0)e9"),
+        (3.14159e-7, 2e-9, "(3.142 ± 0.020)e-7"),
+        (0.5, 0.0, "0.500 ± 0.000"),
+        (0.0, 0.0, "0.000 ± 0.000"),
+        (0.12345678, math.nan, "0.1235"),
+        (math.inf, 1.0, "not finite"),
+    ],
+)
+def test_rounds_a_mean_to_its_error(mean: float, error: float, text: str) -> None:
+    assert with_error(mean, error) == text

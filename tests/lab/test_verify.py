@@ -1,0 +1,169 @@
+"""comlad verify."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from parity import run_simulated
+from samples import fresh_rng, small
+
+from comlad.audit import Verdict, Verifier
+from comlad.engine import DeviceState, device_messages
+from comlad.errors import ComladError, ConfigError
+from comlad_lab.cli import main
+from comlad_lab.verify import VerificationError, verify
+
+
+def run(out: Path, *assignments: str, **changes: Any) -> Path:
+    audit = {"per_round": 5, "closing": 0}
+    run_simulated(small("devices.byzantine=[1]", *assignments, audit=audit, **changes), out)
+    return out
+
+
+def flip(file: Path, bit: int) -> None:
+    data = bytearray(file.read_bytes())
+    data[bit // 8] ^= 1 << bit % 8
+    file.write_bytes(data)
+
+
+@pytest.mark.parametrize("keeps", ["true", "false"])
+@pytest.mark.parametrize("kind", ["ef21", "byz-vr-marina", "byz-vr-dm21"])
+def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> None:
+    settings = "audit.strikes=2", f"audit.keep_replies={keeps}", "compressor.index=seeded"
+
+    _, first, second, rounds = verify(run(tmp_path, *settings, estimator={"kind": kind}), 3)
+
+    assert first.startswith("confirmed: device 1 was warned in round 0")
+    assert second.startswith("confirmed: device 1 was caught in round 1")
+    assert ("2 wrong" in rounds) == (keeps == "true")
+
+
+@pytest.mark.parametrize("kind", ["plain", "ef21", "byz-vr-marina", "byz-vr-dm21"])
+def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> None:
+    def accuse(_: object, case: Any, scale: float) -> Verdict:
+        return Verdict(scale, "wrong" * (case.device == case.assignment.round == 2))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Verifier, "verify", accuse)
+        run(tmp_path, "compressor.index=seeded", estimator={"kind": kind})
+
+    with pytest.raises(VerificationError, match="the reply is right here: device 2"):
+        list(verify(tmp_path))
+
+
+@pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.long)])
+def test_finds_one_changed_bit_of_the_record(tmp_path: Path, rounds: int) -> None:
+    file = run(tmp_path, "audit.per_round=1", rounds=rounds) / "rounds.jsonl"
+    data = file.read_bytes()
+
+    for bit in (0, 8 * len(data) - 1, *fresh_rng().integers(8 * len(data), size=50).tolist()):
+        flip(file, bit)
+        round = data[: bit // 8].count(b"\n")
+        with pytest.raises(VerificationError, match=f"of round {round} was changed"):
+            list(verify(tmp_path))
+        flip(file, bit)
+
+
+@pytest.mark.parametrize("name", ["model.npy", "audits/0-1/case.npz", "audits/replies/1.npz"])
+def test_finds_one_changed_bit_of_another_file(tmp_path: Path, name: str) -> None:
+    file = run(tmp_path, "audit.keep_replies=true") / name
+    flip(file, 8 * (file.read_bytes().index(b"NUMPY") + 130))
+
+    with pytest.raises(ComladError, match=name):
+        list(verify(tmp_path, 1))
+
+
+def test_names_a_device_that_audits_missed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run(tmp_path)  # whose evidence must not outlive it
+    run(tmp_path, "audit.keep_replies=true", "audit.per_round=1e-9")
+
+    with pytest.raises(SystemExit, match="1"):
+        main(["verify", str(tmp_path), "--rounds", "1"])
+
+    assert "audits have missed device 1" in capsys.readouterr().err
+    assert not (tmp_path / "audits/0-1").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "error"),
+    [
+        ("summary.json", {"loss": {"final": 0.0}}, "does not agree"),
+        ("summary.json", {"rounds": 2}, "does not agree"),
+        ("audits/0-1/finding.json", {"subsets": [0, 0]}, "not the planned task"),
+        ("audits/0-1/finding.json", {"mask_key": "00" * 16}, "not the planned task"),
+    ],
+)
+def test_finds_a_changed_value(tmp_path: Path, name: str, changes: Any, error: str) -> None:
+    file = run(tmp_path) / name
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+
+    with pytest.raises(VerificationError, match=error):
+        list(verify(tmp_path))
+
+
+def test_finds_evidence_that_is_not_in_the_record(tmp_path: Path) -> None:
+    before = next(verify(run(tmp_path)))
+    (folder := tmp_path / "audits/0-2").mkdir()
+    finding = {"device": 2, "round": 0, "kind": "wrong", "reason": "made up", "out": True}
+    (folder / "finding.json").write_text(json.dumps(finding))
+
+    lines = verify(tmp_path)
+
+    assert next(lines) != before  # the digest
+    with pytest.raises(VerificationError, match="not in the record: device 2"):
+        list(lines)
+
+
+@pytest.mark.parametrize("factor", [1 + 1e-15, -1000])
+def test_tells_a_false_state_from_a_rounded_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float
+) -> None:
+    def messages(group: Any, assignment: Any, before: Any) -> Any:
+        payloads, after = device_messages(group, assignment, before)
+        state = {**after[2].estimator, "momentum": factor * after[2].estimator["momentum"]}
+        return payloads, {**after, 2: DeviceState(state, {})}
+
+    monkeypatch.setattr("comlad.session._simulation.device_messages", messages)
+    settings = "devices.byzantine=0", "audit.keep_replies=true", "audit.per_round=1e-9"
+    run(tmp_path, *settings, estimator={"kind": "byz-dm21"})
+
+    if factor > 0:
+        assert "15 replies of 3 rounds computed again: all right" in list(verify(tmp_path, 3))[-1]
+    else:
+        with pytest.raises(VerificationError, match=r"device 2 in round 1: .* state was false"):
+            list(verify(tmp_path, 3))
+
+
+@pytest.mark.torch
+def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
+    local = {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2}
+    run(
+        tmp_path,
+        "audit.keep_replies=true",
+        local=local,
+        step=None,
+        estimator=None,
+        compressor=None,
+        coding=None,
+    )
+
+    assert "13 replies of 3 rounds computed again: 1 wrong" in list(verify(tmp_path, 3))[-1]
+
+
+def test_refuses_a_run_without_audits(tmp_path: Path) -> None:
+    run_simulated(small(), tmp_path)
+
+    with pytest.raises(ConfigError, match=r"must be a run with \[audit\]"):
+        list(verify(tmp_path))
+
+
+def test_confirms_a_run_with_a_compressed_downlink(tmp_path: Path) -> None:
+    compressor = [{"kind": "turns", "keep": 0.5}, {"kind": "chunk-quantization"}]
+    parts = {"compressor": compressor, "estimator": {"kind": "ef14"}, "downlink": {"bits": 1}}
+
+    _, _, caught, _ = verify(run(tmp_path, "audit.strikes=2", **parts), 3)
+
+    assert caught.startswith("confirmed: device 1 was caught in round 1")

@@ -1,0 +1,164 @@
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from threading import Timer
+from typing import Any
+
+import pytest
+from cluster import DIGITS, summary_in, write_experiment_file
+
+from comlad.errors import ConfigError
+from comlad_lab.cli import main as comlad
+from comlad_lab.view.report import report as write_report
+
+Report = Callable[..., dict[str, Any]]
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of a run."""
+    directory = tmp_path_factory.mktemp("report")
+    file = write_experiment_file(directory, DIGITS | {"rounds": 6, "evaluation": {"every": 4}})
+    comlad(["run", str(file), "--engine", "inprocess", "--out", str(directory / "out"), "--json"])
+    return directory / "out"
+
+
+@pytest.fixture
+def run(finished: Path, tmp_path: Path) -> Path:
+    """A copy of it that a test may change."""
+    return Path(shutil.copytree(finished, tmp_path / "run"))
+
+
+@pytest.fixture
+def report(capsys: pytest.CaptureFixture[str]) -> Report:
+    """Calls comlad report and returns the JSON that it prints."""
+
+    def call(*words: object) -> dict[str, Any]:
+        capsys.readouterr()
+        comlad(["report", *map(str, words), "--json"])
+        printed: dict[str, Any] = json.loads(capsys.readouterr().out)
+        return printed
+
+    return call
+
+
+def change(run: Path, number: int, **keys: object) -> None:
+    """Change keys of a line of rounds.jsonl."""
+    lines = (run / "rounds.jsonl").read_text().splitlines()
+    lines[number] = json.dumps(json.loads(lines[number]) | keys)
+    (run / "rounds.jsonl").write_text("\n".join(lines) + "\n")
+
+
+def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) -> None:
+    printed = report(run, "--out", tmp_path / "out")
+
+    summary = summary_in(run)
+    text = (tmp_path / "out" / "report.txt").read_text()
+    assert (tmp_path / "out" / "page.html").read_text().startswith("<!doctype html>")
+    assert json.loads((tmp_path / "out" / "report.json").read_text()) == printed
+    assert printed["model_sha256"] == summary["model_sha256"]
+    assert printed["bytes"] == summary["bytes"]
+    assert summary["model_sha256"] in text
+    assert f"{summary['bytes']['up']['payload']:,}" in text
+    assert max(map(len, text.splitlines())) <= 100
+
+
+def test_shows_what_devices_claim(run: Path, report: Report) -> None:
+    lies = [{"device": 9, "round": 4, "loss": 1e300}, {"device": 0, "round": 4, "loss": None}]
+    change(run, 5, claimed={"samples": {"9": 10**12, "0": 50}, "metrics": lies})
+
+    printed = report(run)
+
+    assert printed["by_device"][0]["claimed"] == {"samples": 50, "round": 4, "loss": None}
+    _, table = (run / "report.txt").read_text().split("claimed by the devices, not verified:")
+    assert "9  1,000,000,000,000        4   1e+300" in table
+
+
+def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> None:
+    change(run, 0, rejected={"7": "not finite"})
+    change(run, 2, rejected={"9": "too long"}, stray=[[9, "too long"]])
+    change(run, 4, rejected={"9": "too long"})
+
+    printed = report(run)
+
+    assert printed["reasons"] == [
+        {"device": 9, "kind": "rejected", "reason": "too long", "times": 2, "rounds": [2, 4]},
+        {"device": 7, "kind": "rejected", "reason": "not finite", "times": 1, "rounds": [0, 0]},
+        {"device": 9, "kind": "stray", "reason": "too long", "times": 1, "rounds": [2, 2]},
+    ]
+    assert "rejected: too long 9 2 2–4" in " ".join((run / "report.txt").read_text().split())
+
+
+def test_reports_a_run_without_rounds(run: Path, report: Report) -> None:
+    (run / "rounds.jsonl").write_text("")
+    summary = summary_in(run) | {"rounds": 0}
+    (run / "summary.json").write_text(json.dumps(summary))
+
+    assert report(run)["rounds"] == 0
+
+
+class TestReplay:
+    def test_gives_the_same_model(self, run: Path, report: Report) -> None:
+        replay = report(run, "--replay")["replay"]
+
+        model = summary_in(run)["model_sha256"]
+        assert replay == {
+            "equal": True,
+            "model_sha256": model,
+            "absences": 0,
+            "changed_data": [],
+            "decoding": "",
+        }
+        assert "the same model, bit for bit" in (run / "report.txt").read_text()
+
+    def test_leaves_out_missing_replies_and_fails_if_the_model_differs(
+        self, run: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        change(run, 3, missing=[2])  # in truth it was not
+
+        with pytest.raises(SystemExit) as caught:
+            comlad(["report", str(run), "--replay"])
+
+        assert caught.value.code == 1
+        assert "the run in one process gave another model" in capsys.readouterr().err
+        text = (run / "report.txt").read_text()
+        assert "without the 1 replies that were missing or rejected: A DIFFERENT MODEL" in text
+
+    def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
+        shorter = run.parent / "shorter"
+        words = ["--set", "rounds=4", "--engine", "inprocess", "--json", "--out", str(shorter)]
+        comlad(["run", str(run / "experiment.toml"), *words])
+        (shorter / "experiment.toml").write_text((run / "experiment.toml").read_text())
+
+        assert report(shorter, "--replay")["replay"]["equal"]
+
+
+def test_waits_for_the_end_of_the_run(run: Path, report: Report) -> None:
+    summary, hidden = run / "summary.json", run / "later.json"
+    summary.rename(hidden)
+    ends = Timer(0.3, hidden.rename, [summary])
+    ends.start()
+
+    printed = report(run, "--wait", "60")
+
+    ends.join()
+    assert printed["rounds"] == 6
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "reason"),
+    [
+        ("summary.json", None, "has no summary.json yet; the run must have ended"),
+        ("summary.json", "{}", "summary.json: not written by a run"),
+        ("rounds.jsonl", "{", "has 0 rounds: must have the 6 of summary.json"),
+        ("rounds.jsonl", None, "must be the directory of a run"),
+    ],
+)
+def test_refuses_other_directories(name: str, text: str | None, reason: str, run: Path) -> None:
+    (run / name).unlink()
+    if text is not None:
+        (run / name).write_text(text)
+
+    with pytest.raises(ConfigError, match=reason):
+        write_report(run)

@@ -1,0 +1,82 @@
+from io import StringIO
+from typing import Any
+
+import pytest
+from rich.console import Console
+from run_events import CLAIMED, ready, round_event, tracker_after
+
+from comlad.errors import ConfigError
+from comlad.runs import RunStatus
+from comlad_lab.view._status_text import status_line, status_table
+from comlad_lab.view.watch import LinePrinter, watch
+
+
+def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:
+    return tracker_after(*events, devices=devices).status()
+
+
+def test_describes_a_run_in_one_line() -> None:
+    status = status_after(
+        3,
+        ready(0, 1),
+        {"event": "rejected", "round": 0, "device": 1, "reason": "too many bytes"},
+        round_event(0, 3, missing=[0, 2], rejected={"1": "bad"}, accuracy=0.5, claimed=CLAIMED),
+        {"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1},
+    )
+
+    assert status_line(status) == (
+        "small: training, round 1 of 100; loss 1; accuracy 0.5000; checkpoint at round 1; "
+        "up 360 B, down 3.60 kB (message); 2 of 3 devices connected; "
+        "devices claim accuracy 0.75 to 0.75; late: 0; most faults: device 1, too many bytes"
+    )
+
+
+def test_says_why_a_run_is_waiting() -> None:
+    line = status_line(status_after(3, {"event": "waiting", "devices": [0, 2]}))
+
+    assert line.endswith("0 of 3 devices connected; waits for devices 0, 2")
+
+
+def test_prints_a_line_for_each_new_state_but_not_for_each_round(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    printer = LinePrinter()
+
+    printer.show(status_after(3))
+    for number in range(5):
+        printer.show(status_after(3, round_event(number, 3)))
+    printer.show(None)
+    printer.show(status_after(3, {"event": "finished", "directory": "out"}))
+
+    shown = capsys.readouterr().out.splitlines()
+    assert [line.split(",")[0] for line in shown] == [
+        "small: waiting",
+        "small: training",
+        "small: finished",
+    ]
+
+
+def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
+    n, height = 200, 30
+    status = status_after(
+        n,
+        ready(*range(n - 1)),
+        {"event": "waiting", "devices": [n - 1]},
+        round_event(0, n, missing=[150, n - 1], rejected={"77": "[b]too many[/b] bytes"}),
+        {"event": "repeated", "round": 1, "reason": "too few", "left": 3},
+    )
+    console = Console(file=StringIO(), width=110, height=height, force_terminal=True)
+
+    with console.capture() as capture:
+        console.print(status_table(status, height, 110))
+
+    lines = capture.get().splitlines()
+    assert len(lines) < height
+    shown = capture.get()
+    for expected in ("150", "199", "late", "offline", "[b]too many[/b] bytes", "more"):
+        assert expected in shown
+
+
+def test_refuses_a_connection_to_another_machine_without_tls() -> None:
+    with pytest.raises(ConfigError, match=r"10\.0\.0\.1:5757: needs --keys DIR"):
+        watch("10.0.0.1:5757")
