@@ -72,7 +72,7 @@ def measure_few_bits(quick: bool, baseline: Path | None = None) -> Topic:
     """Compare 2 bits both ways with floats, also with those of another interpreter's comlad."""
     with_goal = {
         "1 % kept, 2 bits both ways": _two_bits(_KEPT),
-        "1 % in turns, 2 bits both ways": _two_bits({"kind": "turns", "keep": 0.01}),
+        "1 % in turns, 2 bits both ways": _two_bits({"kind": "round-robin", "keep": 0.01}),
     }
     cases = {
         "1 % kept, the whole model down": _SPARSE,

@@ -68,7 +68,7 @@ def _round_over_grpc(tables: dict[str, Any]) -> float:
         directory = Path(name).absolute()
         split_data("digits", _DEVICES, [], directory)
         (test,) = directory.glob("held-out.*")
-        problem = tables["problem"] | {"data": "devices", "test": str(test), "standardise": False}
+        problem = tables["problem"] | {"data": "devices", "test": str(test), "standardize": False}
         file = write_experiment_file(directory, read_experiment(tables | {"problem": problem}))
 
         def start(command: list[str]) -> Any:

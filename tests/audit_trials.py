@@ -41,7 +41,7 @@ COMPRESSOR_TABLES: list[Any] = [
     *({"kind": kind} for kind in ("identity", "natural", "terngrad", "scaled-sign")),
     *({"kind": "chunk-quantization", "values": bits, "chunk": 8} for bits in (1, 2, 8)),
     {"kind": "top-k", "keep": 0.3, "chunk": 8},
-    {"kind": "turns", "keep": 0.3},
+    {"kind": "round-robin", "keep": 0.3},
     {"kind": "stochastic-quantization"},
     _QSGD,
     _TOP | {"values": "float64"},

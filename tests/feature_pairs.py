@@ -19,7 +19,7 @@ from threadpoolctl import threadpool_limits
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment
-from comlad.runs import Attendance, model_sha256
+from comlad.runs import Participation, model_sha256
 from comlad.session import Simulation
 
 RECORDING = Path(__file__).parent / "recorded" / "feature_pairs.json"
@@ -53,7 +53,7 @@ FEATURES = {
     ],
     "round-robin": [
         *(_OPTIMIZER, "sampling.batch=8", 'estimator={kind="own-model", error=0.8}'),
-        'compressor=[{kind="turns", keep=0.25}, {kind="chunk-quantization", values=2}]',
+        'compressor=[{kind="round-robin", keep=0.25}, {kind="chunk-quantization", values=2}]',
     ],
     "rand-k": [f"compressor={{{_RAND_K}=0.3}}"],
     "sparse-rand-k": [f"compressor={{{_RAND_K}=0.05}}"],
@@ -116,10 +116,10 @@ def run(features: tuple[str, ...]) -> list[Any] | None:
     assignments = [each for name in features for each in FEATURES[name]]
     recorded = None
     if "missing-replies" in features:
-        recorded = [Attendance(frozenset(_MISSING.get(round, ()))) for round in range(20)]
+        recorded = [Participation(frozenset(_MISSING.get(round, ()))) for round in range(20)]
     try:
         prepared = prepare(read_experiment(with_assignments(BASE, assignments)))
-        simulation = Simulation(prepared, per_process=2, attendance=recorded)
+        simulation = Simulation(prepared, per_process=2, participation=recorded)
         while not simulation.session.is_over:
             simulation.record(simulation.run_round())
     except ConfigError:

@@ -7,7 +7,7 @@ from typing import Any
 from loopback import run_on_loopback
 
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.runs import read_attendance
+from comlad.runs import read_participation
 from comlad_lab.inprocess import run_inprocess
 from comlad_server.result_files import Results
 
@@ -43,12 +43,12 @@ def assert_same_run(networked: Path, simulated: Path) -> None:
 
 
 def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
-    """Digest of the model of an in-process run with the attendance of the run in `out`."""
+    """Digest of the model of an in-process run with the participation of the run in `out`."""
     prepared = prepare(read_experiment(tables | {"rounds": rounds}))
     with (out / "rounds.jsonl").open() as lines:
-        attendance = read_attendance(lines, prepared.experiment.devices.count, rounds)
+        participation = read_participation(lines, prepared.experiment.devices.count, rounds)
     with Results(out.parent / "replayed", prepared.experiment) as results:
-        model: str = run_inprocess(prepared, results, attendance=attendance)["model_sha256"]
+        model: str = run_inprocess(prepared, results, participation=participation)["model_sha256"]
     return model
 
 

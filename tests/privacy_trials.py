@@ -114,7 +114,7 @@ class _Repeated:
 
 def private_tables(*assignments: str) -> dict[str, Any]:
     """A protected experiment for the files of `write_records`."""
-    problem = {"kind": "softmax-regression", "data": "devices", "standardise": False}
+    problem = {"kind": "softmax-regression", "data": "devices", "standardize": False}
     tables = {
         "name": "private",
         "rounds": 4,

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment
-from comlad.runs import Attendance, AuditRecord, Finding, RoundRecord
+from comlad.runs import AuditRecord, Finding, Participation, RoundRecord
 from comlad_server.operations._prometheus import MetricsCollector
 from comlad_server.operations._tracker import StatusTracker
 
@@ -91,7 +91,7 @@ def metric_labels() -> dict[str, set[str]]:
         {
             "event": "round",
             "record": replace(
-                round_event(1, 3, accuracy=0.5)["record"], attendance=Attendance(audit=audit)
+                round_event(1, 3, accuracy=0.5)["record"], participation=Participation(audit=audit)
             ),
         },
         {"event": "checkpoint", "round": 1},

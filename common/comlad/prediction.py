@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 # The factor by which the range of unscaled samples may differ from that in the run.
 _MAX_FACTOR = 20
 # Keys of [problem] about the training data, which a prediction must not need.
-_DATA_KEYS = {"data", "test", "label", "owner", "standardise", "columns", "shape", *SCALE_KEYS}
+_DATA_KEYS = {"data", "test", "label", "owner", "standardize", "columns", "shape", *SCALE_KEYS}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,7 +74,7 @@ class Model:
         encoding: Columns, scales and classes.
         parameters: x_T.
         largest: The largest absolute input among the run's held-out samples; None without any, or
-            if they are standardised.
+            if they are standardized.
     """
 
     problem: SampleData

@@ -41,7 +41,7 @@ class Stream(IntEnum):
     COPIES = 9  # the samples of honest devices that Byzantine ones get as well
     AUDIT = 10  # the replies that are audited, in one process only
     LAST_BITS = 11  # the changes of the model with which an audit measures rounding
-    TURNS = 12  # the first coordinates of a mask in turns
+    ROUND_ROBIN = 12  # the first coordinates of a mask in turns
     DOWNLINK = 13  # the rounding of the model's change to 16 bits
 
 

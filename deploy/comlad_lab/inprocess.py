@@ -11,7 +11,7 @@ from comlad.errors import RoundError
 from comlad.experiment import Prepared
 from comlad.prediction import describe_model
 from comlad.process.allocator import keep_freed_memory
-from comlad.runs import Attendance
+from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_server.audit_files import write_audit
 from comlad_server.checkpoints import Checkpoint, Checkpoints
@@ -30,7 +30,7 @@ def run_inprocess(
     per_process: int = 1,
     watch: Callable[[dict[str, Any]], None] = lambda _: None,
     *,
-    attendance: Sequence[Attendance] | None = None,
+    participation: Sequence[Participation] | None = None,
     checkpoints: Checkpoints | None = None,
     resumed: Checkpoint | None = None,
     before_round: Callable[[], None] = lambda: None,
@@ -40,7 +40,7 @@ def run_inprocess(
     Args:
         per_process: Number of devices that would share a process; determines the message bytes.
         watch: Called after every round with its number, and its metrics if the model was evaluated.
-        attendance: The missing and rejected replies of each round; None: every reply is accepted.
+        participation: The missing and rejected replies of each round; None: every reply is accepted.
         checkpoints: Writes the checkpoints, if any.
         resumed: The checkpoint from which the run continues.
         before_round: Called before every round; an exception that it raises ends the run.
@@ -55,7 +55,7 @@ def run_inprocess(
         simulation = Simulation(
             prepared,
             per_process=per_process,
-            attendance=attendance,
+            participation=participation,
             snapshot=None if resumed is None else resumed.snapshot,
         )
         session, started = simulation.session, time.perf_counter()

@@ -10,13 +10,20 @@ from threadpoolctl import threadpool_limits
 
 from comlad.config import error_context, write_ids
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
-from comlad.runs import Attendance, RoundRecord, RunReader, model_sha256, read_attendance, reading
+from comlad.runs import (
+    Participation,
+    RoundRecord,
+    RunReader,
+    model_sha256,
+    read_participation,
+    reading,
+)
 from comlad.session import Simulation
 
 __all__ = [
     "Replay",
-    "attendance_in",
     "describe_decoding",
+    "participation_in",
     "replay_run",
     "undecoded_in",
     "with_recorded_data",
@@ -56,39 +63,39 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
     totals, file = run.totals, run.directory / "rounds.jsonl"
-    attendance = attendance_in(file, totals.devices, totals.rounds)
+    participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
-        prepared = with_recorded_data(prepared, data, attendance)
+        prepared = with_recorded_data(prepared, data, participation)
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
-        simulation = Simulation(prepared, attendance=attendance)
+        simulation = Simulation(prepared, participation=participation)
         failed = [t for t in range(totals.rounds) if simulation.run_round().outcome.decode_failed]
     recorded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
     decoding = describe_decoding(recorded, failed)
     model = model_sha256(simulation.session.state.model)
-    claims = {claim for each in attendance for claim in each.samples.items()}
+    claims = {claim for each in participation for claim in each.samples.items()}
     changed = {i for i, samples in claims if samples != prepared.all_data.train["sizes"][i]}
     absences = totals.faults["missing"] + totals.faults["rejected"]
     return Replay(model == run.ended()["model_sha256"], model, absences, sorted(changed), decoding)
 
 
 def with_recorded_data(
-    prepared: Prepared, source: str, attendance: Sequence[Attendance]
+    prepared: Prepared, source: str, participation: Sequence[Participation]
 ) -> Prepared:
     """Add the devices' own samples, to repeat a recorded run.
 
     The data of devices without an accepted reply need not exist: nobody may have taken their seats.
     """
     count = prepared.experiment.devices.count
-    devices = {device for each in attendance for device in each.accepted(count)}
-    reporting = frozenset(device for each in attendance for device in each.held_out) & devices
+    devices = {device for each in participation for device in each.accepted(count)}
+    reporting = frozenset(device for each in participation for device in each.held_out) & devices
     is_omniscient = getattr(prepared.experiment.attack, "uses_honest_vectors", False)
     return with_device_data(prepared, source, reporting, None if is_omniscient else sorted(devices))
 
 
-def attendance_in(file: Path, devices: int, rounds: int) -> tuple[Attendance, ...]:
-    """The attendance of the first rounds in a file; raises ConfigError if it has not all."""
+def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:
+    """The participation of the first rounds in a file; raises ConfigError if it has not all."""
     with reading(file), error_context(f"{file}:"), file.open(encoding="utf-8") as lines:
-        return read_attendance(lines, devices, rounds)
+        return read_participation(lines, devices, rounds)
 
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:

@@ -24,13 +24,13 @@ from comlad.experiment import (
     with_device_data,
 )
 from comlad.problems import NeuralNetwork
-from comlad.runs import Attendance, check_steps
+from comlad.runs import Participation, check_steps
 from comlad_deploy.networks import Network
 from comlad_deploy.processes import run_processes
 from comlad_lab.inprocess import has_large_device_states, run_inprocess
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.progress import progress
-from comlad_lab.replay import attendance_in, describe_decoding, undecoded_in, with_recorded_data
+from comlad_lab.replay import describe_decoding, participation_in, undecoded_in, with_recorded_data
 from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
 from comlad_lab.view.track import tracked
@@ -93,7 +93,7 @@ def run_file(
     report: bool,
     out: Path | None,
     as_json: bool,
-    attendance: Path | None,
+    participation: Path | None,
     checkpoint_options: CheckpointOptions,
     track: Kind | None,
     in_browser: bool,
@@ -109,12 +109,12 @@ def run_file(
     if checkpoint_options.resume:
         prepared = with_checkpoint_scales(directory, prepared, checkpoint_options.resume_from)
     attended = undecoded = None
-    if attendance is not None:
+    if participation is not None:
         if engine != "inprocess":
-            raise ConfigError(f"--attendance {attendance}: must be used with --engine inprocess")
-        with error_context("--attendance"):
-            attended = attendance_in(attendance, experiment.devices.count, experiment.rounds)
-        undecoded = undecoded_in(attendance, experiment.rounds) if prepared.decoder else None
+            raise ConfigError(f"--replay {participation}: must be used with --engine inprocess")
+        with error_context("--replay"):
+            attended = participation_in(participation, experiment.devices.count, experiment.rounds)
+        undecoded = undecoded_in(participation, experiment.rounds) if prepared.decoder else None
     reporting = frozenset[int]()
     if report:
         if engine != "processes" or data is None:
@@ -150,7 +150,7 @@ def run_file(
                 engine,
                 per_process,
                 watch,
-                attendance=attended,
+                participation=attended,
                 checkpoint_options=checkpoint_options,
                 has_page=in_browser,
             )
@@ -168,7 +168,7 @@ def run_prepared(
     watch: Callable[[dict[str, Any]], None],
     *,
     network: Network | None = None,
-    attendance: Sequence[Attendance] | None = None,
+    participation: Sequence[Participation] | None = None,
     checkpoint_options: CheckpointOptions | None = None,
     has_page: bool = False,
 ) -> dict[str, Any]:
@@ -179,7 +179,7 @@ def run_prepared(
         per_process: Number of devices in a process.
         watch: Called with the run's events.
         network: The links of the device processes; None: loopback.
-        attendance: The missing and rejected replies of each round of an earlier run, to repeat
+        participation: The missing and rejected replies of each round of an earlier run, to repeat
             it with the in-process engine.
         checkpoint_options: None: write no checkpoints, and resume no earlier run.
         has_page: Whether browsers of this machine can show the run; an event has the URL.
@@ -232,7 +232,7 @@ def run_prepared(
             results,
             per_process,
             watch,
-            attendance=attendance,
+            participation=participation,
             checkpoints=checkpoints,
             resumed=resumed,
             before_round=check_signals,

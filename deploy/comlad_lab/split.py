@@ -43,7 +43,7 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
     if _is_text(Path(data)):
         return _split_text(data, devices, with_assignments({}, assignments), out)
     table = load_parts(with_assignments({"data": data, "split": "dirichlet"}, assignments))
-    problem = read_fields(SampleData, {"standardise": False, **table})
+    problem = read_fields(SampleData, {"standardize": False, **table})
     samples = problem.read()
     parts = problem.split_into(devices, 0, samples)
     ends = np.cumsum(parts.train["sizes"])[:-1].tolist()

@@ -15,7 +15,7 @@ from comlad.config import error_context, require
 from comlad.engine import ServerState, array_digest, plan_round
 from comlad.errors import ComladError, ConfigError, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start
-from comlad.runs import Attendance, RunReader, metrics_to_json, model_sha256, printable, reading
+from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
@@ -46,7 +46,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     """
     require(rounds >= 0, "--rounds", rounds, "must be at least 0")
     chain, run = _check_chain(directory / "rounds.jsonl"), RunReader(directory)
-    attendance = [record.attendance for record in run.read()]
+    participation = [record.participation for record in run.read()]
     summary = run.ended()
     with reading(directory / "summary.json"):
         same = {
@@ -56,13 +56,13 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
         }
     for name, is_same in same.items():
         _require(is_same, f"{directory / name}: does not agree with summary.json")
-    yield f"record: {len(attendance):,} rounds, unchanged; digest {_digest(directory, chain)}"
+    yield f"record: {len(participation):,} rounds, unchanged; digest {_digest(directory, chain)}"
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
-        yield from _check_findings(directory, prepared, attendance)
+        yield from _check_findings(directory, prepared, participation)
         if rounds:
-            yield _check_rounds(directory, prepared, attendance, rounds, summary["model_sha256"])
+            yield _check_rounds(directory, prepared, participation, rounds, summary["model_sha256"])
 
 
 def _check_chain(file: Path) -> str:
@@ -107,10 +107,10 @@ def _digest(directory: Path, chain: str) -> str:
 
 
 def _check_findings(
-    directory: Path, prepared: Prepared, attendance: Sequence[Attendance]
+    directory: Path, prepared: Prepared, participation: Sequence[Participation]
 ) -> Iterator[str]:
     verifier, written = Verifier(prepared), read_findings(directory)
-    for round, audit in enumerate(each.audit for each in attendance):
+    for round, audit in enumerate(each.audit for each in participation):
         assert audit is not None
         for finding in audit.findings:
             sentence = printable(finding.sentence)
@@ -125,7 +125,7 @@ def _check_findings(
                 found = array_digest(case.assignment.model).hex(), case.sent.digest()
                 recorded = audit.model_sha256, audit.replies_sha256[finding.device]
                 _require(found == recorded, f"not the recorded model and reply: {sentence}")
-                out = attendance[round - 1].excluded if round else ()
+                out = participation[round - 1].excluded if round else ()
                 _require(_is_planned(case, prepared, out), f"not the planned task: {sentence}")
             if not case.has_committed_states():  # the record does not have what it sent
                 yield f"the server's word only: {sentence}"
@@ -135,7 +135,7 @@ def _check_findings(
             yield f"confirmed: {sentence}"
     for finding in written:  # of a round after the checkpoint with which the run has ended
         sentence = printable(finding.sentence)
-        _require(finding.round >= len(attendance), f"not in the record: {sentence}")
+        _require(finding.round >= len(participation), f"not in the record: {sentence}")
         yield f"after the last recorded round: {sentence}"
 
 
@@ -152,22 +152,26 @@ def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
 
 
 def _check_rounds(
-    directory: Path, prepared: Prepared, attendance: Sequence[Attendance], count: int, model: str
+    directory: Path,
+    prepared: Prepared,
+    participation: Sequence[Participation],
+    count: int,
+    model: str,
 ) -> str:
     """Repeat the run; all of it, since each model follows from the one before."""
     assert prepared.experiment.audit is not None
     if not prepared.experiment.audit.keep_replies:
-        simulation = Simulation(prepared, attendance=attendance)
+        simulation = Simulation(prepared, participation=participation)
         hint = "; unlike hosts and unknown attacks repeat only with [audit] keep_replies = true"
-        for each in attendance:
+        for each in participation:
             _compare(simulation.run_round().audit, each, hint)
         session = simulation.session
         text = "all models and accepted replies repeat bit for bit, with the experiment's attack"
     else:
         session = Session(prepared)
-        drawn = SystemRandom().sample(range(len(attendance)), min(count, len(attendance)))
+        drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
         text = "all models follow from the kept replies, bit for bit; "
-        replies, wrong = _repeat_server(directory, prepared, session, attendance, set(drawn))
+        replies, wrong = _repeat_server(directory, prepared, session, participation, set(drawn))
         text += f"{replies:,} replies of {len(drawn):,} rounds computed again: "
         text += f"{wrong} wrong, all of devices that audits found" if wrong else "all right"
     _require(model_sha256(session.state.model) == model, "the last round gives another model")
@@ -178,16 +182,16 @@ def _repeat_server(
     directory: Path,
     prepared: Prepared,
     session: Session,
-    attendance: Sequence[Attendance],
+    participation: Sequence[Participation],
     drawn: Collection[int],
 ) -> tuple[int, int]:
     """Close all rounds with their kept replies; returns how many were audited, and were wrong."""
-    findings = [one for each in attendance if each.audit for one in each.audit.findings]
+    findings = [one for each in participation if each.audit for one in each.audit.findings]
     found = {one.device for one in findings if one.out or one.kind == "wrong"}
     assert session.auditor is not None
     kept = KeptReplies(prepared, session.auditor)
     replies = wrong = 0
-    for round, each in enumerate(attendance):
+    for round, each in enumerate(participation):
         opened = session.open_round(each.participants)
         opened.recovered.update(each.recovered)
         opened.reject_as(each)
@@ -206,7 +210,7 @@ def _repeat_server(
     return replies, wrong
 
 
-def _compare(audit: RoundAudit | None, recorded: Attendance, hint: str) -> None:
+def _compare(audit: RoundAudit | None, recorded: Participation, hint: str) -> None:
     """Check the digests of a repeated round."""
     assert audit is not None
     assert recorded.audit is not None

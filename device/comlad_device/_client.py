@@ -74,7 +74,7 @@ class Client:
         secrets: Tells an omniscient attacker about the other devices, and which devices are
             Byzantine in which round. None: with an attack, all devices of this process always are.
         keys: Directory with the keys for TLS, read for every connection; None: no TLS.
-        give_up_s: Seconds to wait for a server that cannot be reached; None: no limit.
+        connect_timeout_s: Seconds to wait for a server that cannot be reached; None: no limit.
         code: Directories with Python files of the experiment.
         data: The devices' own samples, as for `read_device_samples`; None: the server's.
         reports: Whether the devices hold out a part of them, and report loss and accuracy on it.
@@ -90,7 +90,7 @@ class Client:
     attack: Attack | None = None
     secrets: Secrets | None = None
     keys: Path | None = None
-    give_up_s: float | None = None
+    connect_timeout_s: float | None = None
     code: tuple[Path, ...] = ()
     data: str | None = None
     reports: bool = False
@@ -118,7 +118,7 @@ class Client:
 
         Raises:
             ServerRefusedError: The server refused the devices, or its messages are invalid.
-            NoServerError: The server could not be reached within `give_up_s`.
+            NoServerError: The server could not be reached within `connect_timeout_s`.
             ConfigError: The keys cannot be read, the directory of the state cannot be used, or the
                 ledger refuses the run or a round.
         """
@@ -135,7 +135,7 @@ class Client:
             self._close_files()
 
     async def _train_until_over(self) -> int:
-        connector = Connector(self.server, self.keys, self.give_up_s, self.keepalive_s)
+        connector = Connector(self.server, self.keys, self.connect_timeout_s, self.keepalive_s)
         while True:
             async with connector.connected() as channel:
                 try:

@@ -149,7 +149,7 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
         "has a [local] optimizer)",
     )
     parser.add_argument(
-        "--give-up",
+        "--connect-timeout",
         type=float,
         metavar="SECONDS",
         help="exit if the server cannot be reached for this long (default: keep trying)",
@@ -169,8 +169,13 @@ def honest_client(options: argparse.Namespace) -> "Client":
 
     check_address("--server", options.server)
     check_keepalive(options.keepalive)
-    if options.give_up is not None:
-        require(options.give_up > 0, "--give-up", options.give_up, "must be above 0 seconds")
+    if options.connect_timeout is not None:
+        require(
+            options.connect_timeout > 0,
+            "--connect-timeout",
+            options.connect_timeout,
+            "must be above 0 seconds",
+        )
     devices = () if options.device is None else parse_ids("--device", options.device)
     keys = None
     if options.keys is not None:
@@ -188,7 +193,7 @@ def honest_client(options: argparse.Namespace) -> "Client":
         options.server,
         devices,
         keys=keys,
-        give_up_s=options.give_up,
+        connect_timeout_s=options.connect_timeout,
         code=tuple(options.code),
         data=options.data,
         keepalive_s=options.keepalive,

@@ -69,7 +69,7 @@ class Connector:
     Args:
         server: HOST:PORT.
         keys: Directory with the keys for TLS; None: no TLS.
-        give_up_s: Seconds to try, from the start or from the loss of a connection; None: no limit.
+        connect_timeout_s: Seconds to try, from the start or from the loss of a connection; None: no limit.
         keepalive_s: Seconds between pings on an idle connection.
 
     Raises:
@@ -80,10 +80,10 @@ class Connector:
         self,
         server: str,
         keys: Path | None = None,
-        give_up_s: float | None = None,
+        connect_timeout_s: float | None = None,
         keepalive_s: float = KEEPALIVE_S,
     ) -> None:
-        self._server, self._directory, self._give_up_s = server, keys, give_up_s
+        self._server, self._directory, self._connect_timeout_s = server, keys, connect_timeout_s
         self._proxy = proxy = proxy_for(server)
         self._options = [
             *_OPTIONS,
@@ -102,10 +102,10 @@ class Connector:
 
         Raises:
             ServerRefusedError: One end rejects the other's certificate, or only one uses TLS.
-            NoServerError: The process was not admitted within `give_up_s`.
+            NoServerError: The process was not admitted within `connect_timeout_s`.
             ConfigError: The keys cannot be read, or are invalid.
         """
-        limit = self._give_up_s
+        limit = self._connect_timeout_s
         try:
             async with asyncio.timeout(limit and limit - (monotonic() - self._since)):
                 channel = await self._connect()

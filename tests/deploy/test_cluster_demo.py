@@ -59,7 +59,7 @@ def in_process(out: Path) -> str:
     repeated = run(
         *("docker", "run", "--rm", "--network=none", f"--volume={mounted}"),
         *(SETTINGS["COMLAD_IMAGE"], "comlad", "run", "/run-to-repeat/experiment.toml", "--json"),
-        *("--engine=inprocess", "--out=/tmp/again", "--attendance=/run-to-repeat/rounds.jsonl"),
+        *("--engine=inprocess", "--out=/tmp/again", "--replay=/run-to-repeat/rounds.jsonl"),
     )
     digest: str = json.loads(repeated)["model_sha256"]
     return digest

@@ -43,7 +43,9 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
     def run_device() -> str:
         with pytest.raises(ServerRefusedError, match=reason) as caught:
             asyncio.run(
-                Client(address, (0,), keys=own and own / "device-0", give_up_s=PATIENCE_S).run()
+                Client(
+                    address, (0,), keys=own and own / "device-0", connect_timeout_s=PATIENCE_S
+                ).run()
             )
         return str(caught.value)
 
@@ -66,7 +68,7 @@ def test_a_device_outlasts_a_server_with_other_keys_and_the_loss_of_its_own(
     with ThreadPoolExecutor() as threads:
         with loopback_server(SMALL, tmp_path, listen=address, keys=keys) as server:
             device = threads.submit(
-                asyncio.run, Client(address, keys=own, give_up_s=PATIENCE_S).run()
+                asyncio.run, Client(address, keys=own, connect_timeout_s=PATIENCE_S).run()
             )
             wait_until(lambda: server.count("ready") > 0, "the device")
             server.stop()
@@ -92,7 +94,7 @@ def test_a_device_waits_until_an_older_stream_with_its_id_has_ended(
     with loopback_server(SMALL, tmp_path) as server:
         with Stranger(server.address, [2]):
             with pytest.raises(NoServerError):
-                asyncio.run(Client(server.address, (2,), give_up_s=0.3).run())
+                asyncio.run(Client(server.address, (2,), connect_timeout_s=0.3).run())
             caplog.clear()
             device = server.connect(range(4))
             logged(caplog, "yet: device 2 is connected already")

@@ -147,7 +147,7 @@ SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
         ({"coding": {"tasks": "redrawn"}}, "several vectors"),
         ({"problem": part("quadratic")}, "nothing bounds"),
         ({"problem": part("softmax-regression")}, "the server has the data"),
-        ({"problem": {"standardise": True}}, "scales from devices have no noise"),
+        ({"problem": {"standardize": True}}, "scales from devices have no noise"),
         ({"problem": {"classes": None, "test": "iris"}}, "classes is missing"),
     ],
 )

@@ -23,7 +23,7 @@ OWN = {"kind": "softmax-regression", "data": "devices", "shape": [2], "classes":
 
 def reporter_and_round() -> tuple[Reporter, Callable[[int], Assignment]]:
     """The reporter of two devices for every fifth round, and the rounds that they are sent."""
-    problem = OWN | {"standardise": False}
+    problem = OWN | {"standardize": False}
     prepared = small(problem=problem, coding=None, compressor=None, evaluation={"every": 5})
     message = encode_welcome(prepared, STREAM, encode_dataset({}).digest())
     welcome = decode_welcome(pb.TrainResponse.FromString(message).welcome)

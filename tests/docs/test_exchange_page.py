@@ -25,7 +25,7 @@ def test_shows_the_defaults_of_the_keys() -> None:
     assert written(**EXCHANGE) == written(exchange={"coordinates": "top-k"})
 
 
-@pytest.mark.parametrize(("column", "coordinates"), [*enumerate(["turns", "top-k", "all"])])
+@pytest.mark.parametrize(("column", "coordinates"), [*enumerate(["round-robin", "top-k", "all"])])
 def test_shows_the_defaults_of_the_recipes(column: int, coordinates: str) -> None:
     rows = re.findall(r"^\| `(?:\[step\] )?(\w+)` \|([\d. |]+)$", PAGE, re.M)
     step = {key: float(cells.split("|")[column]) for key, cells in rows}
@@ -36,7 +36,7 @@ def test_shows_the_defaults_of_the_recipes(column: int, coordinates: str) -> Non
 
 
 @pytest.mark.torch
-@pytest.mark.parametrize("more", [{}, AUDIT], ids=["turns", "audits"])
+@pytest.mark.parametrize("more", [{}, AUDIT], ids=["round-robin", "audits"])
 def test_has_experiments_that_train(more: dict[str, Any]) -> None:
     pytest.importorskip("torch")
     prepared = prepare(read_experiment(FIRST | more | {"rounds": 8}))

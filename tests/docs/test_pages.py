@@ -33,7 +33,7 @@ def test_are_collected_with_all_files_to_which_they_link(tmp_path: Path) -> None
     assert "](tutorial/first-run.md)" in start
     assert "](files/deploy/systemd.md)" in hosts
     assert "[Service]" in (collected / "files/deploy/systemd/comlad-server.service.md").read_text()
-    assert "--attendance" in (collected / "commands.md").read_text("utf-8")
+    assert "--replay" in (collected / "commands.md").read_text("utf-8")
     assert (collected / "demo.png").read_bytes() == (pages.ROOT / "docs/demo.png").read_bytes()
 
 

@@ -40,7 +40,7 @@ def test_the_plugin_trains(tmp_path: Path) -> None:
     (tmp_path / "centre.py").write_text(blocks("python")[0])
     data = write_records(tmp_path).format(device=0)
     tables = private_tables("privacy={epsilon=50,clip=40}")
-    tables["problem"] = {"kind": "./centre.py:Centre", "data": data, "standardise": False}
+    tables["problem"] = {"kind": "./centre.py:Centre", "data": data, "standardize": False}
 
     loss = run_simulated(prepare(read_experiment(tables, tmp_path)), tmp_path / "out")["loss"]
 

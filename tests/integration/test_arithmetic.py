@@ -168,7 +168,7 @@ def test_fingerprint_tells_nothing_of_own_data(tmp_path: Path, kind: str) -> Non
         "kind": kind,
         "data": "devices",
         "test": str(tmp_path / "3.csv"),
-        "standardise": False,
+        "standardize": False,
     }
     at_server = prepare(read_experiment(SMALL | {"problem": problem}))
     own = with_device_data(at_server, str(tmp_path / "{device}.csv"))
@@ -187,7 +187,7 @@ def test_repetitions_name_the_rounds_that_only_they_decode(
     lines = [line | {"decode_failed": line["round"] in (2, 3, 4, 7)} for line in read_rounds(out)]
     (out / "rounds.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
     (out / "summary.json").write_text(json.dumps(summary | {"model_sha256": "other"}))
-    options = ["--engine=inprocess", f"--attendance={out}/rounds.jsonl", f"--out={tmp_path}/again"]
+    options = ["--engine=inprocess", f"--replay={out}/rounds.jsonl", f"--out={tmp_path}/again"]
     text = "the repetition decodes rounds 2-4,7, which the run did not"
 
     main(["run", str(out / "experiment.toml"), *options])

@@ -72,7 +72,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         found |= {metrics["comlad_faults_total", kind], sum(len(line[kind]) for line in lines)}
         assert found == {sum(EXPECTED[kind])}
         assert [summary["faults"]["by_device"][i][kind] for i in "123"] == EXPECTED[kind][1:]
-    assert [metrics["comlad_attendance_total", i] for i in "0123"] == EXPECTED["accepted"]
+    assert [metrics["comlad_participation_total", i] for i in "0123"] == EXPECTED["accepted"]
     assert (summary["accepted"], summary["rounds"], metrics["comlad_rounds_total",]) == (6, 3, 3)
     for text in (log, (server.out / "report.txt").read_text()):
         assert " all 6 3 3 9 " in " ".join(text.split())

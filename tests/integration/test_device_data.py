@@ -122,7 +122,7 @@ def test_no_sample_crosses_the_network(files: Path, data: str) -> None:
     options: tuple[str, ...] = ("--data", f"{files}/own-0.csv")
     scaled = local(files).device_data["features"][: len(own)]
     if data == "of the server":  # shows that the record has all that is sent
-        problem = {"kind": "softmax-regression", "data": f"{files}/own-0.csv", "standardise": False}
+        problem = {"kind": "softmax-regression", "data": f"{files}/own-0.csv", "standardize": False}
         experiment, options = experiment | {"problem": problem}, ()
 
     with (

@@ -34,7 +34,7 @@ def tables(**devices: Any) -> dict[str, Any]:
 
 def last_missing(server: LoopbackServer) -> Collection[int] | None:
     """Devices missing in the last round; None before that."""
-    return server.rounds()[-1].attendance.missing if server.rounds() else None
+    return server.rounds()[-1].participation.missing if server.rounds() else None
 
 
 def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def test_a_device_that_reconnects_takes_part_again(tmp_path: Path) -> None:
         with server.devices([3]):
             # Not at once if it missed a deadline: then rounds do not wait for it for a while.
             wait_until(
-                lambda: not any(record.attendance.missing for record in server.rounds()[-20:]),
+                lambda: not any(record.participation.missing for record in server.rounds()[-20:]),
                 "some rounds with it",
             )
             server.stop()
@@ -90,7 +90,7 @@ def test_a_device_waits_for_a_server_that_starts_later(tmp_path: Path) -> None:
 
 
 def test_a_device_gives_up_if_it_reaches_no_server_in_time() -> None:
-    client = Client("127.0.0.1:1", (0,), give_up_s=0.3)
+    client = Client("127.0.0.1:1", (0,), connect_timeout_s=0.3)
 
     with pytest.raises(NoServerError, match=r"^no server at 127.0.0.1:1 for 0.3 seconds: "):
         asyncio.run(client.run())

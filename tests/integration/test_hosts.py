@@ -129,6 +129,6 @@ def test_a_run_survives_cut_links_and_killed_programs(cluster: Cluster) -> None:
     assert cluster.rounds()[-1]["missing"] == []
     replayed = run_summary(
         *(cluster.file, cluster.out.parent / "replayed", "--engine", "inprocess"),
-        *("--attendance", cluster.out / "rounds.jsonl", "--set", rounds),
+        *("--replay", cluster.out / "rounds.jsonl", "--set", rounds),
     )
     assert replayed["model_sha256"] == summary["model_sha256"]

@@ -41,8 +41,8 @@ def test_a_server_for_other_hosts_needs_keys_or_insecure(
         ),
         (["localhost:5757"], "--device is missing: must be given without --keys"),
         (
-            ["localhost:1", "--device", "0", "--give-up", "0"],
-            "--give-up = 0.0: must be above 0",
+            ["localhost:1", "--device", "0", "--connect-timeout", "0"],
+            "--connect-timeout = 0.0: must be above 0",
         ),
         (["localhost:1", "--keys", "KEYS"], "has 10 devices' keys; say --device"),
         (["localhost:1", "--keys", "KEYS", "--device", "10"], "with the key of device 10"),

@@ -36,7 +36,7 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("coordinates", "attack"), [("turns", "alie"), ("top-k", "lone"), ("all", "sign-flip")]
+    ("coordinates", "attack"), [("round-robin", "alie"), ("top-k", "lone"), ("all", "sign-flip")]
 )
 def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Path) -> None:
     settings = f"exchange.coordinates={coordinates}", "devices.byzantine=1", f"attack.kind={attack}"
@@ -48,9 +48,9 @@ def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Pa
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [
-        ("sgd", "exchange.coordinates=turns"),
+        ("sgd", "exchange.coordinates=round-robin"),
         ("sgd", "audit.per_round=1"),
-        pytest.param("adamw", "exchange.coordinates=turns", marks=pytest.mark.torch),
+        pytest.param("adamw", "exchange.coordinates=round-robin", marks=pytest.mark.torch),
     ],
 )
 def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_pat
     tables["devices"] = {"count": 3, "quorum": 3, "deadline_s": PATIENCE_S}
     if kind == "adamw":
         pytest.importorskip("torch")
-        tables["local"]["optimizer"] = {"kind": kind, "learning_rate": 1e-3, "warm_up": 200}
+        tables["local"]["optimizer"] = {"kind": kind, "learning_rate": 1e-3, "warmup": 200}
     address, options = free_address(), ("--resume", "--checkpoint-every", 10)
 
     with devices(address, 0):  # each process is killed at the end of its block

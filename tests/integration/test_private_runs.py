@@ -70,7 +70,7 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
         ("audit={}", "secret noise"),
         ("problem={kind='quadratic'}", "nothing bounds"),
         ("problem={kind='least-squares'}", "the server has the data"),
-        ("problem.standardise=true", "have no noise"),
+        ("problem.standardize=true", "have no noise"),
         ("attack.kind=ipm", "cannot repeat"),
         ("devices.redraw=true", "protects no records"),
         *((f"privacy.{key}={x}", key) for key in ("epsilon", "delta", "clip") for x in (0, "inf")),
@@ -136,7 +136,7 @@ def test_devices_get_the_scales_of_the_servers_samples(tmp_path: Path) -> None:
     test = write_records(tmp_path).format(device=0)
 
     compare_engines(
-        simulated(tmp_path, f"problem.test={test}", "problem.standardise=test"), tmp_path, 2
+        simulated(tmp_path, f"problem.test={test}", "problem.standardize=test"), tmp_path, 2
     )
 
 

@@ -77,7 +77,7 @@ def test_refuses_an_invalid_experiment_before_anything_starts(
     assert not (tmp_path / "out").exists()
 
 
-def test_refuses_invalid_checkpoints_and_attendance(tmp_path: Path, refusal: Refusal) -> None:
+def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: Refusal) -> None:
     file, nothing = write_experiment_file(tmp_path, SMALL), tmp_path / "nothing"
     run = (deploy, "run", file, "--engine", "inprocess", "--out", tmp_path / "out")
     serve = (server, "--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
@@ -86,11 +86,11 @@ def test_refuses_invalid_checkpoints_and_attendance(tmp_path: Path, refusal: Ref
     assert f"checkpoint {nothing}: does not exist" in refusal(*serve, "--resume-from", nothing)
     assert "--checkpoint-every = 0: must be" in refusal(*run, "--checkpoint-every", 0)
     assert "--checkpoint-every = -1: must be" in refusal(*serve, "--checkpoint-every", -1)
-    assert f"--attendance {nothing}: does not exist" in refusal(*run, "--attendance", nothing)
+    assert f"--replay {nothing}: does not exist" in refusal(*run, "--replay", nothing)
     nothing.write_text("{}")
-    right = f"--attendance {nothing}: line 1: no key 'round': must be a line of rounds.jsonl"
-    assert right in refusal(*run, "--attendance", nothing)
-    other_engine = refusal(deploy, "run", file, "--attendance", nothing)
+    right = f"--replay {nothing}: line 1: no key 'round': must be a line of rounds.jsonl"
+    assert right in refusal(*run, "--replay", nothing)
+    other_engine = refusal(deploy, "run", file, "--replay", nothing)
     assert other_engine.endswith("must be used with --engine inprocess")
     assert not (tmp_path / "out").exists()
 

@@ -78,7 +78,7 @@ def test_nginx_passes_a_run_on(
 
     with ThreadPoolExecutor() as threads, nginx(block, tmp_path, listen) as address:
         device = threads.submit(
-            asyncio.run, Client(address, (0, 1, 2, 3), give_up_s=PATIENCE_S).run()
+            asyncio.run, Client(address, (0, 1, 2, 3), connect_timeout_s=PATIENCE_S).run()
         )
         wait_until(lambda: "a balancer responds with an HTTP error" in caplog.text, "a warning")
         with loopback_server(LARGE, tmp_path, listen=listen) as server:

@@ -209,11 +209,11 @@ def test_a_suspended_device_process_takes_part_again(tmp_path: Path) -> None:
     ):
         wait_until(lambda: len(server.rounds()) > 20, "some rounds")
         process.send_signal(signal.SIGSTOP)
-        wait_until(lambda: server.rounds()[-1].attendance.missing == {3}, "a round without it")
+        wait_until(lambda: server.rounds()[-1].participation.missing == {3}, "a round without it")
         before = len(server.rounds())
         wait_until(lambda: len(server.rounds()) > before + 12, "further rounds without it")
         process.send_signal(signal.SIGCONT)
-        wait_until(lambda: not server.rounds()[-1].attendance.missing, "its return")
+        wait_until(lambda: not server.rounds()[-1].participation.missing, "its return")
         back = len(server.rounds())
         wait_until(lambda: len(server.rounds()) > back + 20, "some rounds with it")
         summary = server.stop()

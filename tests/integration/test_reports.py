@@ -51,7 +51,7 @@ def tables(**changes: Any) -> dict[str, Any]:
             "data": "devices",
             "shape": [FEATURES],
             "classes": 2,
-            "standardise": False,
+            "standardize": False,
         },
         "evaluation": {"every": EVERY},
         "step": {"learning_rate": 0.1},
@@ -106,7 +106,7 @@ def test_the_honest_devices_of_a_local_run_report(
 
     summary = run_summary(file, files / "out", *own, "--report", "--per-process", 2)
     here = ["run", str(file), *own, "--engine", "inprocess", "--out", str(files / "again")]
-    comlad([*here, "--attendance", str(files / "out" / "rounds.jsonl"), "--json"])
+    comlad([*here, "--replay", str(files / "out" / "rounds.jsonl"), "--json"])
     again = json.loads(capsys.readouterr().out)
     with pytest.raises(SystemExit) as refused:
         comlad([*here, "--report"])

@@ -163,7 +163,7 @@ TRIALS: dict[str, dict[str, Any]] = {
     "worker momentum and Adam": {
         "sampling": {"batch": 1},
         "estimator": {"kind": "momentum"},
-        "step": {"kind": "adam", "learning_rate": 0.01, "warm_up": 50},
+        "step": {"kind": "adam", "learning_rate": 0.01, "warmup": 50},
     },
     "Byz-DASHA-PAGE": {"sampling": {"batch": 1}, "estimator": {"kind": "byz-dasha-page"}},
     "mimic": {"attack": {"kind": "mimic"}, "aggregator": {"kind": "centered-clipping"}},

@@ -23,8 +23,8 @@ ENDLESS: dict[str, Any] = SMALL | {"rounds": 10**6, "devices": {"count": 3, "dea
 
 def rounds_with(server: LoopbackServer, out: list[int]) -> int:
     """The number of closed rounds in which just these devices were rejected, which lowers f."""
-    attendance = [record.attendance for record in server.rounds()]
-    return sum(sorted(each.rejected) == out and not each.missing for each in attendance)
+    participation = [record.participation for record in server.rounds()]
+    return sum(sorted(each.rejected) == out and not each.missing for each in participation)
 
 
 def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:

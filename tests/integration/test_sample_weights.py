@@ -10,7 +10,7 @@ from loopback import loopback_server
 from parity import compare_engines, run_simulated
 
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
-from comlad.runs import read_attendance
+from comlad.runs import read_participation
 from comlad.wire import encode_ready
 from comlad_device import _client
 from comlad_device.connection import ServerRefusedError
@@ -35,7 +35,7 @@ def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> Prepar
     tables = {
         "rounds": 6,
         "devices": DEVICES,
-        "problem": own | {"standardise": False} | problem,
+        "problem": own | {"standardize": False} | problem,
         "step": {"learning_rate": 0.05},
         **changes,
     }
@@ -49,11 +49,11 @@ def claimed(out: Path) -> list[list[int]]:
 
 
 def replayed(experiment: Prepared, out: Path, rounds: int) -> str:
-    """The digest of the model of an in-process run with the attendance of the run in `out`."""
+    """The digest of the model of an in-process run with the participation of the run in `out`."""
     with (out / "rounds.jsonl").open() as lines:
-        attendance = read_attendance(lines, 4, rounds)
+        participation = read_participation(lines, 4, rounds)
     with Results(out.parent / "replayed", experiment.experiment) as results:
-        model: str = run_inprocess(experiment, results, attendance=attendance)["model_sha256"]
+        model: str = run_inprocess(experiment, results, participation=participation)["model_sha256"]
     return model
 
 
@@ -185,7 +185,7 @@ def test_the_number_that_a_device_claims_after_it_reconnects_is_only_recorded(
             wait_until(lambda: len(server.rounds()) > 10, "some rounds")
         claim(monkeypatch, 3, 5)
         with server.devices([3]):
-            wait_until(lambda: server.rounds()[-1].attendance.samples[3] == 5, "the new number")
+            wait_until(lambda: server.rounds()[-1].participation.samples[3] == 5, "the new number")
             summary = server.stop()
 
     lines = claimed(server.out)

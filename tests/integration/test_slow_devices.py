@@ -59,7 +59,7 @@ def test_a_device_may_reply_to_all_rounds_that_it_missed(tmp_path: Path) -> None
         for asked in missed:  # far more than one for each round that opens meanwhile
             answer(slow, asked)
         closed = len(server.rounds())
-        while all(record.attendance.missing for record in server.rounds()[closed:]):
+        while all(record.participation.missing for record in server.rounds()[closed:]):
             answer(slow, slow.read_round())
 
     assert server.count("cut_off") == 0

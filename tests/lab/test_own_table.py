@@ -77,10 +77,10 @@ def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
 
 
 def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
-    (warning,) = run_on(tmp_path, {"data": "wine", "standardise": False}, rounds=3)["warnings"]
+    (warning,) = run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3)["warnings"]
 
     assert warning.startswith("the loss rose from 1.1 to ")
-    assert warning.endswith("try a smaller learning rate, or [problem] standardise = true")
+    assert warning.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"  warning   {warning}" in capsys.readouterr().out
 
 
@@ -210,7 +210,7 @@ def test_a_study_warns_once_until_the_table_is_mended(
     sparse = {"kind": "random-sparsification", "keep": 1}
     cases = {
         "sparse": {"compressor": sparse, "aggregator": {"kind": "median"}},
-        "unscaled": {"problem": {"standardise": False}},
+        "unscaled": {"problem": {"standardize": False}},
     }
     study = {
         "name": "s",
@@ -238,7 +238,7 @@ class TestRegression:
         table.assign(label=costs).to_csv(tmp_path / "my.csv", index=False)
 
     def test_has_the_errors_of_least_squares(self, tmp_path: Path, capsys: Capture) -> None:
-        data = RidgeRegression(data=str(tmp_path / "my.csv"), standardise=False).load(2, 0)
+        data = RidgeRegression(data=str(tmp_path / "my.csv"), standardize=False).load(2, 0)
         fitted = LinearRegression().fit(data.train["features"], data.train["labels"])
         features, labels = data.held_out["features"], data.held_out["labels"]
 
@@ -268,7 +268,10 @@ class TestRegression:
         """In the loss, or between two evaluations in the vectors of any compressor."""
         problem = {"kind": "ridge-regression", "data": "my.csv"}
         keys = {"top-k": {"keep": 2}, "random-sparsification": {"keep": 2}, "qsgd": {"levels": 4}}
-        keys["turns"], biased = {"keep": 2}, ("top-k", "scaled-sign", "turns", "chunk-quantization")
+        keys["round-robin"], biased = (
+            {"keep": 2},
+            ("top-k", "scaled-sign", "round-robin", "chunk-quantization"),
+        )
         parts = {
             "compressor": {"kind": kind, **keys.get(kind, {})},
             "estimator": {"kind": "ef21" if kind in biased else "plain"},

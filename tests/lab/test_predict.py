@@ -22,7 +22,7 @@ Capture = pytest.CaptureFixture[str]
 LINEAR: list[dict[str, Any]] = [
     {"kind": "softmax-regression", "classes": ["Yes", "No"], "class_weights": "balanced"},
     {"kind": "logistic-regression"},
-    {"kind": "logistic-regression", "bias": False, "standardise": False},
+    {"kind": "logistic-regression", "bias": False, "standardize": False},
     {"kind": "ridge-regression"},
 ]
 MLP = {"kind": "torch", "model": "mlp", "device": "cpu"}
@@ -83,7 +83,7 @@ def test_has_the_metrics_of_the_run(problem: dict[str, Any], on_devices: bool) -
 
 
 def test_repeats_the_warnings_of_the_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    run_on(tmp_path, {"data": "wine", "standardise": False}, rounds=2)
+    run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=2)
 
     comlad(["predict", "out", "wine"])
 

@@ -161,7 +161,7 @@ def test_refuses_a_run_without_audits(tmp_path: Path) -> None:
 
 
 def test_confirms_a_run_with_a_compressed_downlink(tmp_path: Path) -> None:
-    compressor = [{"kind": "turns", "keep": 0.5}, {"kind": "chunk-quantization"}]
+    compressor = [{"kind": "round-robin", "keep": 0.5}, {"kind": "chunk-quantization"}]
     parts = {"compressor": compressor, "estimator": {"kind": "ef14"}, "downlink": {"bits": 1}}
 
     _, _, caught, _ = verify(run(tmp_path, "audit.strikes=2", **parts), 3)

@@ -66,8 +66,8 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_devices", "expected"): 2,
         ("comlad_devices", "connected"): 1,
         ("comlad_devices", "late"): 0,
-        ("comlad_attendance_total", "0"): 2,
-        ("comlad_attendance_total", "1"): 1,
+        ("comlad_participation_total", "0"): 2,
+        ("comlad_participation_total", "1"): 1,
     }
 
 

@@ -9,7 +9,7 @@ import pytest
 from samples import small
 
 from comlad.errors import ConfigError
-from comlad.runs import Attendance, RoundRecord
+from comlad.runs import Participation, RoundRecord
 from comlad.session import Session
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.result_files import Results
@@ -40,7 +40,7 @@ def checkpoint(out: Path, rounds: int) -> Path:
     return out / "checkpoints" / f"round-{rounds:010}.npz"
 
 
-RECORD = RoundRecord(3, 0.1, Attendance(), {}, {}, {"loss": 0.5})
+RECORD = RoundRecord(3, 0.1, Participation(), {}, {}, {"loss": 0.5})
 
 
 class TestResumedRun:

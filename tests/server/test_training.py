@@ -89,9 +89,9 @@ def test_aggregates_a_reply_that_arrives_while_the_round_closes(tmp_path: Path) 
         run = LateReply(results, prompt=range(3))
         run.finish()
 
-    replayed = Simulation(PREPARED, attendance=[record.attendance for record in run.records])
+    replayed = Simulation(PREPARED, participation=[record.participation for record in run.records])
     norms = [replayed.record(replayed.run_round()).update_norm for _ in run.records]
-    assert run.records[0].attendance.missing == {4}
+    assert run.records[0].participation.missing == {4}
     assert norms == [record.update_norm for record in run.records]
 
 

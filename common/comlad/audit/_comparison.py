@@ -22,11 +22,11 @@ from comlad.compression import (
     Payload,
     Qsgd,
     RandomSparsification,
+    RoundRobin,
     ScaledSign,
     StochasticQuantization,
     TernGrad,
     TopK,
-    Turns,
     chain_stages,
 )
 
@@ -62,7 +62,7 @@ def could_give(
     floats, (first, *others) = np.finfo(vector.dtype), chain_stages(compressor)
     rounding = _OWN_ROUNDING * float(floats.eps)
     ends = vector + _OUTWARD * (tolerance + rounding * np.abs(vector) + float(floats.tiny))
-    if not isinstance(first, RandomSparsification | TopK | Turns):
+    if not isinstance(first, RandomSparsification | TopK | RoundRobin):
         return _has_values(first, ends, sent, draws, rounding)
 
     def draws_of_values() -> Draws:

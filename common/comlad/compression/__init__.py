@@ -23,11 +23,11 @@ from comlad.compression._protocol import (
 from comlad.compression._qsgd import Qsgd
 from comlad.compression._random_sparsification import RandomSparsification
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
+from comlad.compression._round_robin import RoundRobin
 from comlad.compression._scaled_sign import ScaledSign
 from comlad.compression._stochastic_quantization import StochasticQuantization
 from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK
-from comlad.compression._turns import Turns
 from comlad.config import Registry
 
 __all__ = [
@@ -46,13 +46,13 @@ __all__ = [
     "Preserved",
     "Qsgd",
     "RandomSparsification",
+    "RoundRobin",
     "ScaledSign",
     "Sparsifier",
     "StochasticQuantization",
     "SupportsMask",
     "TernGrad",
     "TopK",
-    "Turns",
     "ValueType",
     "chain_compressors",
     "chain_stages",
@@ -79,6 +79,6 @@ COMPRESSORS: Registry[Compressor] = Registry(
         "stochastic-quantization": StochasticQuantization,
         "terngrad": TernGrad,
         "top-k": TopK,
-        "turns": Turns,
+        "round-robin": RoundRobin,
     },
 )

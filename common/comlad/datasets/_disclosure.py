@@ -1,8 +1,8 @@
 """The statistics that devices disclose of their samples, and the scales that are made of them.
 
-All devices must standardise a feature alike, and the server's samples may be unlike theirs. So
+All devices must standardize a feature alike, and the server's samples may be unlike theirs. So
 before the first round each device states a mean and a deviation for every *open* column: a feature,
-or the label of a regression, that is to be standardised and whose scale the experiment lacks.
+or the label of a regression, that is to be standardized and whose scale the experiment lacks.
 
 `disclosed_scales` is the only function here whose result leaves a device.
 """
@@ -137,11 +137,11 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
 
 
 def _lacks_scales(problem: SampleData) -> bool:
-    return not problem.means and problem.standardises(described_encoding(problem).shape)
+    return not problem.means and problem.standardizes(described_encoding(problem).shape)
 
 
 def _lacks_label_scale(problem: SampleData) -> bool:
-    return problem.label_scale is None and problem.standardises_labels()
+    return problem.label_scale is None and problem.standardizes_labels()
 
 
 def _open_scales(problem: SampleData, samples: Samples) -> Scales:

@@ -35,7 +35,7 @@ class Scales(NamedTuple):
             np.where(varies, values.std(axis=0, dtype=np.float64), 0),
         )
 
-    def standardised(self, values: Array) -> Array:
+    def standardized(self, values: Array) -> Array:
         """(values − mean) / deviation for samples of shape (m, …); 0 where the deviation is 0."""
         result: Array = values.reshape(len(values), -1) - self.means
         result /= np.where(self.deviations > 0, self.deviations, np.inf)
@@ -133,8 +133,8 @@ class Encoding:
     def scaled(self, features: Array, labels: Array) -> dict[str, Array]:
         """The arrays `features` and `labels` of arranged samples."""
         return {
-            "features": self.scales.standardised(features) if self.scales else features,
-            "labels": self.label_scale.standardised(labels) if self.label_scale else labels,
+            "features": self.scales.standardized(features) if self.scales else features,
+            "labels": self.label_scale.standardized(labels) if self.label_scale else labels,
         }
 
     def decoded(self, outputs: Array) -> Array:

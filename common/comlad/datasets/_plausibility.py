@@ -47,7 +47,7 @@ def far_columns(encoding: Encoding, features: Array) -> str:
     if encoding.scales is None or features.ndim != 2:
         return ""
     # The 1 of a rare category is many deviations from the mean.
-    scaled = np.where(features == 1, 0, encoding.scales.standardised(features))
+    scaled = np.where(features == 1, 0, encoding.scales.standardized(features))
     is_far = np.abs(scaled).max(axis=0) > FAR
     if len(features) >= _MIN_ROWS:
         is_far |= np.abs(scaled.mean(axis=0)) > _FAR_ON_AVERAGE

@@ -61,7 +61,7 @@ class SampleData:
         held_out: Fraction of the samples held out of training to measure accuracy (default: 0.2,
             or the test set that the data comes with). With "devices": of its own samples, by a
             device that reports.
-        standardise: Whether features, and the labels of a regression, are scaled to mean 0 and
+        standardize: Whether features, and the labels of a regression, are scaled to mean 0 and
             variance 1 over the training samples, constant ones to 0. With "devices" the scales are
             combined from those of the devices; "test": they are those of the server's samples
             (default: labels, and features unless they are images or go to an embedding).
@@ -73,12 +73,12 @@ class SampleData:
         test: The server's own samples, on which the model is evaluated; named as in `data`.
         columns: The columns of the devices' tables without `label` (default: as in `test`).
         shape: The shape of a sample in other files of the devices (default: as in `test`).
-        means: The mean of each feature, which devices subtract to standardise their samples
-            (default: as `standardise` says).
+        means: The mean of each feature, which devices subtract to standardize their samples
+            (default: as `standardize` says).
         deviations: The standard deviation of each feature, by which devices then divide; a feature
-            with 0 becomes 0 (default: as `standardise` says).
+            with 0 becomes 0 (default: as `standardize` says).
         label_scale: The mean and the standard deviation of the labels of a regression (default: as
-            `standardise` says).
+            `standardize` says).
     """
 
     # Keys that devices do not need, and the server does not send to them.
@@ -92,7 +92,7 @@ class SampleData:
         "similarity",
         "sizes",
         "held_out",
-        "standardise",
+        "standardize",
         "data_seed",
         "classes",
     )
@@ -111,7 +111,7 @@ class SampleData:
     similarity: float = 0.5
     sizes: tuple[int, ...] | None = None
     held_out: float | None = None
-    standardise: bool | Literal["test"] | None = None
+    standardize: bool | Literal["test"] | None = None
     data_seed: int | None = None
     classes: int | tuple[int | str, ...] | None = None
     class_weights: Literal["balanced"] | tuple[float, ...] | None = None
@@ -130,7 +130,7 @@ class SampleData:
         require(0 < held_out < 1, "held_out", held_out, "must be between 0 and 1")
         require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
         requirement = "must be true or false without the key test"
-        require(self.standardise != "test" or bool(self.test), "standardise", "test", requirement)
+        require(self.standardize != "test" or bool(self.test), "standardize", "test", requirement)
         self._check_classes()
         if self.data == DEVICES:
             check_keys(self)
@@ -194,9 +194,9 @@ class SampleData:
         encoding = Encoding(self.label, samples.features.shape[1:], samples.columns, classes)
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
-        if self.standardises(encoding.shape):
+        if self.standardizes(encoding.shape):
             encoding = replace(encoding, scales=Scales.of(data.train["features"]))
-        if self.standardises_labels():
+        if self.standardizes_labels():
             encoding = replace(encoding, label_scale=Scales.of(data.train["labels"]))
         train, held_out = (
             self.encoded(encoding, part["features"], part["labels"])
@@ -239,12 +239,12 @@ class SampleData:
         """`features` and `labels`, among other arrays, as the problem's objective uses them."""
         return arrays
 
-    def standardises(self, shape: tuple[int, ...]) -> bool:
-        """Check whether samples of this shape are standardised: by default rows, but no images."""
-        return len(shape) == 1 if self.standardise is None else bool(self.standardise)
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        """Check whether samples of this shape are standardized: by default rows, but no images."""
+        return len(shape) == 1 if self.standardize is None else bool(self.standardize)
 
-    def standardises_labels(self) -> bool:
-        return self.is_regression() and self.standardise is not False
+    def standardizes_labels(self) -> bool:
+        return self.is_regression() and self.standardize is not False
 
     def is_regression(self) -> bool:
         """Check whether the model's output estimates the label, a number."""

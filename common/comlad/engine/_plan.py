@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.coding import Coding
-from comlad.compression import Compressor, Turns, chain_stages, mask_scope
+from comlad.compression import Compressor, RoundRobin, chain_stages, mask_scope
 from comlad.engine._downlink import SentModel, model_checksum
 from comlad.estimators import Estimator, StateVectors, keeps_device_state
 from comlad.experiment import Prepared, read_start, uncompressed
@@ -205,7 +205,7 @@ def plan_round(
         permutation = _reassigned(devices, out, prepared.data.copies, state.round)
     plan_id = int(rng.integers(2**32))
     common_mask_key = rng.bytes(MASK_KEY_BYTES) if scope == "round" else b""
-    if common_mask_key and isinstance(first := chain_stages(experiment.compressor)[0], Turns):
+    if common_mask_key and isinstance(first := chain_stages(experiment.compressor)[0], RoundRobin):
         common_mask_key = first.mask_key(experiment.seed, state.round)
     mask_keys = split_keys(rng.bytes(devices * MASK_KEY_BYTES)) if scope == "device" else ()
     accepted, last_accepted = state.last_accepted, None

@@ -34,7 +34,7 @@ COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 
 # All defaults with an optimizer; by `coordinates`, those of [exchange].
 _KEYS: dict[str, Table] = {
-    "turns": {"values": 2, "bits": 0.156, "error": None},
+    "round-robin": {"values": 2, "bits": 0.156, "error": None},
     "top-k": {"values": 2, "bits": 0.156, "chunk": 4096, "error": 0.95},
     "all": {"values": 32},
 }
@@ -73,7 +73,7 @@ class Exchange:
     """The [exchange] table: the messages of a run with [local] optimizer.
 
     Args:
-        coordinates: "turns": all devices send the same ones, each in its turn. "top-k": each sends
+        coordinates: "round-robin": all devices send the same ones, each in its turn. "top-k": each sends
             its largest. "all": DiLoCo. (Default: turns if the rule expects Byzantine devices, else
             top-k.)
         bits: The size of a reply in bits per parameter, with indices and scales; not with "all".
@@ -84,7 +84,7 @@ class Exchange:
         down: The server's messages (default: the same `values`; at least 8 if it has a momentum).
     """
 
-    coordinates: Literal["turns", "top-k", "all"] | None = None
+    coordinates: Literal["round-robin", "top-k", "all"] | None = None
     bits: float | None = None
     values: Bits | None = None
     chunk: int | None = None
@@ -111,7 +111,7 @@ def with_exchange(tables: Table, exchange: Exchange, devices: Devices, local: Lo
             raise ConfigError(f"[{given[0]}]: must be left out with [exchange], which chooses it")
         return tables
     is_robust = bool(devices.tolerate or devices.tolerated)
-    coordinates = exchange.coordinates or ("turns" if is_robust else "top-k")
+    coordinates = exchange.coordinates or ("round-robin" if is_robust else "top-k")
     keys = _KEYS[coordinates] | write_fields(replace(exchange, coordinates=None, down=None))
     for key in sorted(keys.keys() - _KEYS[coordinates].keys()):
         right = f"must be left out with coordinates = {coordinates!r}"
@@ -151,7 +151,7 @@ def _recipe(coordinates: str, keys: Table) -> Table:
     stages = [sparsifier, quantizer] if values < 16 else [sparsifier]
     compressor = chain_compressors([COMPRESSORS.read(stage) for stage in stages])
     sparsifier["keep"] = keep = keep_for_bits(keys["bits"], compressor)
-    if coordinates == "turns":
+    if coordinates == "round-robin":
         error = (1 - keep) ** _DECAY if keys["error"] is None else keys["error"]
         # Of a steady change about keep / (1 − error) is left at its turn; the rate restores it.
         step = {"learning_rate": max(1.0, round((1 - error) / keep, 1))}
@@ -213,7 +213,9 @@ def check_exchange(experiment: Experiment) -> None:
             "with another [compressor] index"
         )
     if _is_top_k(experiment):
-        remedy = 'must be mean-of-senders after clipping, or with [exchange] coordinates = "turns"'
+        remedy = (
+            'must be mean-of-senders after clipping, or with [exchange] coordinates = "round-robin"'
+        )
         kind = AGGREGATORS.kind_of(aggregator.rule)
         reason = "with top-k few devices send a coordinate, and it removes them as outliers"
         require(kind not in COORDINATE_WISE, "[aggregator] kind", kind, f"{reason}; {remedy}")
@@ -231,7 +233,7 @@ def exchange_warnings(experiment: Experiment) -> list[str]:
     if local.steps > 1 and has_mask and isinstance(experiment.estimator, Ef14):
         warnings.append(
             f"[estimator] ef14 with local steps and a common mask: {_REPEATED_CHANGES}; with long "
-            'steps it must be [local] optimizer and [exchange] coordinates = "turns"'
+            'steps it must be [local] optimizer and [exchange] coordinates = "round-robin"'
         )
     if local.optimizer is None:
         return warnings
@@ -244,7 +246,7 @@ def exchange_warnings(experiment: Experiment) -> list[str]:
     if _is_top_k(experiment) and experiment.devices.tolerated and experiment.audit is None:
         warnings.append(
             "[exchange] top-k: Byzantine devices alone decide the coordinates that no honest one "
-            'sends; must be coordinates = "turns", or with [audit], to withstand them'
+            'sends; must be coordinates = "round-robin", or with [audit], to withstand them'
         )
     return warnings
 

@@ -22,9 +22,9 @@ from comlad.compression import (
     Draws,
     HasErrorBounds,
     Identity,
+    RoundRobin,
     Sparsifier,
     SupportsMask,
-    Turns,
     chain_stages,
     mask_scope,
     matches_its_bytes,
@@ -244,7 +244,7 @@ class Prepared:
         # Turns are defined so. With other masks it is a shortcut, for rules that ignore zeros.
         builtin = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
         is_builtin = all(type(part) in builtin for part in (aggregator.rule, *aggregator.before))
-        return isinstance(sparsifier, Turns) or (is_builtin and not aggregator.uses_previous)
+        return isinstance(sparsifier, RoundRobin) or (is_builtin and not aggregator.uses_previous)
 
     @cached_property
     def steps_on_mask(self) -> bool:
@@ -387,7 +387,7 @@ def _load(experiment: Experiment) -> tuple[Problem, Data, Data]:
 
 def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]:
     problem, samples, warnings = read_test_samples(problem)
-    if samples is not None and problem.standardise == "test" and open_columns(problem):
+    if samples is not None and problem.standardize == "test" and open_columns(problem):
         problem, of_scales = with_test_scales(problem, samples)
         warnings += tuple(of_scales)
     encoding = described_encoding(problem)

@@ -115,7 +115,7 @@ class Privacy:
             require(not self.is_protected, "[privacy] mode", self.mode, right)
         elif open_columns(problem):
             raise ConfigError(
-                '[problem] must have standardise = "test" or false, or means and deviations (and '
+                '[problem] must have standardize = "test" or false, or means and deviations (and '
                 "label_scale of a regression) with [privacy]: scales from devices have no noise"
             )
         elif problem.classes is None and not problem.takes_numbers():

@@ -40,7 +40,7 @@ class LogisticRegression(SampleData):
     1/4 + λ or 1/4 + 2λ; with a bias, with 1/2 in place of 1/4.
 
     The larger label becomes 1, the smaller −1: of "breast-cancer", benign tumours are 1. Of
-    "digits", odd ones are 1 and even ones −1, and the pixels are standardised by default.
+    "digits", odd ones are 1 and even ones −1, and the pixels are standardized by default.
 
     Args:
         regularizer: r, "l2" or "non-convex".
@@ -70,10 +70,10 @@ class LogisticRegression(SampleData):
             count = self.classes if isinstance(self.classes, int) else len(self.classes)
             require(count == 2, "classes", self.classes, "must be two")
 
-    def standardises(self, shape: tuple[int, ...]) -> bool:
-        if self.data == "digits" and self.standardise is None:
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        if self.data == "digits" and self.standardize is None:
             return True
-        return SampleData.standardises(self, shape)
+        return SampleData.standardizes(self, shape)
 
     def read(self) -> Samples:
         samples = SampleData.read(self)

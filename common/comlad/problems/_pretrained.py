@@ -73,7 +73,7 @@ class Pretrained(NeuralNetwork):
     dropout: bool = False
 
     label: ClassVar[str] = "label"
-    standardise: ClassVar[bool] = False
+    standardize: ClassVar[bool] = False
     owner: ClassVar[None] = None
     columns: ClassVar[None] = None
     means: ClassVar[None] = None

@@ -20,12 +20,12 @@ from comlad.problems._scores import scores
 class RidgeRegression(SampleData):
     """Linear regression with a bias, on samples whose labels are numbers.
 
-    With m_k samples z in subset k, to which a 1 is appended, and standardised labels y, unless
+    With m_k samples z in subset k, to which a 1 is appended, and standardized labels y, unless
     `weights` scales the sum,
 
         f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
 
-    The reported loss is F/N. With P standardised features, gradient descent converges for every
+    The reported loss is F/N. With P standardized features, gradient descent converges for every
     learning rate below 2 / (P + λ), and for larger ones unless the features are correlated.
 
     Args:

@@ -82,7 +82,7 @@ class Torch(NeuralNetwork):
 
     The module gets a batch of samples as float32, or as bfloat16 if its parameters are. Images
     arrive as (B, channels, height, width), their bytes scaled to 0 … 1. Rows of numbers are
-    standardised, unless the module has an embedding.
+    standardized, unless the module has an embedding.
 
     Args:
         model: "cnn" or "mlp", made for the data's shape and classes; or FILE.py:FUNCTION, which
@@ -112,13 +112,13 @@ class Torch(NeuralNetwork):
             return None
         return SampleData.classes_of(self, source, labels)
 
-    def standardises(self, shape: tuple[int, ...]) -> bool:
-        if self.standardise is None and len(shape) == 1 and is_reference(self.model):
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        if self.standardize is None and len(shape) == 1 and is_reference(self.model):
             with importing_extra("torch"):
                 from comlad.problems._torch_network import has_embedding
 
                 return not has_embedding(self.model)
-        return SampleData.standardises(self, shape)
+        return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:
         with importing_extra("torch"):

@@ -25,12 +25,12 @@ from comlad.runs._metrics import (
 )
 from comlad.runs._reader import RunReader, read_summary, reading
 from comlad.runs._records import (
-    Attendance,
     ClaimedMetrics,
+    Participation,
     ReplyMeasures,
     RoundRecord,
     measure_replies,
-    read_attendance,
+    read_participation,
 )
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
 from comlad.runs._summary import check_steps, made_no_step, model_sha256, privacy_promise, summarise
@@ -40,7 +40,6 @@ __all__ = [
     "BYTE_UNITS",
     "FAULTS",
     "REPLY_KINDS",
-    "Attendance",
     "AuditRecord",
     "ByteCount",
     "Bytes",
@@ -53,6 +52,7 @@ __all__ = [
     "Layer",
     "MessagePart",
     "Metrics",
+    "Participation",
     "ReplyMeasures",
     "RoundRecord",
     "RunReader",
@@ -72,7 +72,7 @@ __all__ = [
     "model_sha256",
     "printable",
     "privacy_promise",
-    "read_attendance",
+    "read_participation",
     "read_summary",
     "reading",
     "summarise",

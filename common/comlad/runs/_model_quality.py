@@ -104,7 +104,7 @@ def _remedies(prepared: Prepared) -> str:
     if can_scale and encoding and encoding.scales is None and prepared.data.held_out:
         features: NDArray[Any] = prepared.data.held_out["features"]
         if features.dtype != np.uint8 and np.abs(features).max() > 1:
-            remedies.append("[problem] standardise = true")
+            remedies.append("[problem] standardize = true")
     if prepared.experiment.devices.byzantine_count:
         remedies.append("a rule that withstands the attack")
     return ", or ".join(remedies)

@@ -41,7 +41,7 @@ class ClaimedMetrics(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Attendance:
+class Participation:
     """The devices whose reply was not accepted in a round, or whose state was lost.
 
     Args:
@@ -75,12 +75,12 @@ class Attendance:
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
-    """The record of a round: its result, attendance and bytes.
+    """The record of a round: its result, participation and bytes.
 
     Args:
         round: t.
         update_norm: ‖x_{t+1} − x_t‖; None if it is not finite.
-        attendance: The devices whose reply was missing or rejected.
+        participation: The devices whose reply was missing or rejected.
         bytes: The total bytes of the round.
         device_bytes: The bytes of each device, for layers where no devices share a connection.
         metrics: The metrics of x_{t+1} by name, such as "loss" and "accuracy", or None for one that
@@ -102,7 +102,7 @@ class RoundRecord:
 
     round: int
     update_norm: float | None
-    attendance: Attendance
+    participation: Participation
     bytes: Bytes
     device_bytes: DeviceBytes
     metrics: Metrics = field(default_factory=dict)
@@ -121,9 +121,9 @@ class RoundRecord:
     def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
         """The id of the device, of `count`, for each accepted, missing, rejected or stray reply."""
         return {
-            "accepted": self.attendance.accepted(count),
-            "missing": self.attendance.missing,
-            "rejected": self.attendance.rejected,
+            "accepted": self.participation.accepted(count),
+            "missing": self.participation.missing,
+            "rejected": self.participation.rejected,
             "stray": [device for device, _ in self.stray],
         }
 
@@ -133,7 +133,7 @@ class RoundRecord:
 
     def to_json(self) -> dict[str, Any]:
         """The line of rounds.jsonl; empty optional keys are left out."""
-        rejected = self.attendance.rejected
+        rejected = self.participation.rejected
         line = {**self.progress(), "update_norm": self.update_norm}
         if self.skipped is not None:
             line["skipped"] = self.skipped
@@ -141,18 +141,18 @@ class RoundRecord:
             line["decode_failed"] = True
         if self.suspects:
             line["suspects"] = list(self.suspects)
-        if self.attendance.participants is not None:
-            line["participants"] = list(self.attendance.participants)
-        line["missing"] = sorted(self.attendance.missing)
+        if self.participation.participants is not None:
+            line["participants"] = list(self.participation.participants)
+        line["missing"] = sorted(self.participation.missing)
         line["rejected"] = {str(device): rejected[device] for device in sorted(rejected)}
-        if self.attendance.excluded:
-            line["excluded"] = sorted(self.attendance.excluded)
-        if self.attendance.audit is not None:
-            line |= self.attendance.audit.to_json()
+        if self.participation.excluded:
+            line["excluded"] = sorted(self.participation.excluded)
+        if self.participation.audit is not None:
+            line |= self.participation.audit.to_json()
         if self.stray:
             line["stray"] = [list(message) for message in self.stray]
-        if self.attendance.recovered:
-            line["recovered"] = sorted(self.attendance.recovered)
+        if self.participation.recovered:
+            line["recovered"] = sorted(self.participation.recovered)
         if self.unlike:
             line["unlike"] = {str(device): self.unlike[device] for device in sorted(self.unlike)}
         if claimed := self._claims_to_json():
@@ -168,7 +168,7 @@ class RoundRecord:
         return {**line, "seconds": self.seconds}
 
     def _claims_to_json(self) -> dict[str, Any]:
-        samples, held_out = self.attendance.samples, self.attendance.held_out
+        samples, held_out = self.participation.samples, self.participation.held_out
         claims = {
             "samples": {str(device): samples[device] for device in sorted(samples)},
             "held_out": {str(device): held_out[device] for device in sorted(held_out)},
@@ -191,7 +191,7 @@ class RoundRecord:
             round=line["round"],
             metrics=metrics_from_json(line),
             update_norm=line.get("update_norm"),
-            attendance=Attendance(
+            participation=Participation(
                 missing=frozenset(line["missing"]),
                 rejected={int(device): str(why) for device, why in line["rejected"].items()},
                 recovered=frozenset(line.get("recovered", ())),
@@ -239,37 +239,47 @@ def measure_replies(
     }
 
 
-def read_attendance(lines: Iterable[str], devices: int, rounds: int) -> tuple[Attendance, ...]:
-    """Read the attendance of the first `rounds` rounds of a rounds.jsonl file.
+def read_participation(
+    lines: Iterable[str], devices: int, rounds: int
+) -> tuple[Participation, ...]:
+    """Read the participation of the first `rounds` rounds of a rounds.jsonl file.
 
     Of an audited run all rounds are read, since a late catch adds some.
 
     Raises:
         ConfigError: A line is not the record of such a round, or rounds are missing.
     """
-    attendance: list[Attendance] = []
+    participation: list[Participation] = []
     for number, line in enumerate(lines):
-        if number >= rounds and not (attendance and attendance[-1].audit):
+        if number >= rounds and not (participation and participation[-1].audit):
             break
         try:
             record = RoundRecord.from_json(json.loads(line))
             _check(record, number, devices)
         except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
             raise ConfigError(f"line {number + 1}: {_reason(error)}") from error
-        attendance.append(record.attendance)
-    if len(attendance) < rounds:
-        hint = f"; --set rounds={len(attendance)} repeats these" if attendance else ""
-        raise ConfigError(f"{len(attendance)} rounds: must be all {rounds} of the experiment{hint}")
-    return tuple(attendance)
+        participation.append(record.participation)
+    if len(participation) < rounds:
+        hint = f"; --set rounds={len(participation)} repeats these" if participation else ""
+        raise ConfigError(
+            f"{len(participation)} rounds: must be all {rounds} of the experiment{hint}"
+        )
+    return tuple(participation)
 
 
 def _check(record: RoundRecord, number: int, devices: int) -> None:
     if record.round != number:
         raise ValueError(f"round {record.round!r}: must be {number}")
-    attendance = record.attendance
-    samples, held_out = attendance.samples, attendance.held_out
-    ids = *attendance.missing, *attendance.rejected, *attendance.recovered, *samples, *held_out
-    for device in (*ids, *attendance.excluded, *(attendance.participants or ())):
+    participation = record.participation
+    samples, held_out = participation.samples, participation.held_out
+    ids = (
+        *participation.missing,
+        *participation.rejected,
+        *participation.recovered,
+        *samples,
+        *held_out,
+    )
+    for device in (*ids, *participation.excluded, *(participation.participants or ())):
         if not (type(device) is int and 0 <= device < devices):
             raise ValueError(f"device {device!r}: must be one of 0 to {devices - 1}")
     for count in (*samples.values(), *held_out.values()):

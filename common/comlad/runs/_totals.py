@@ -71,8 +71,8 @@ class Totals:
         if record.skipped is not None:
             self.skipped, self.last_skipped = self.skipped + 1, record.skipped
         self.decode_failed += record.decode_failed
-        self.excluded = sorted(record.attendance.excluded)
-        if (audit := record.attendance.audit) is not None:
+        self.excluded = sorted(record.participation.excluded)
+        if (audit := record.participation.audit) is not None:
             self.audited += len(audit.audited)
             self.state_bytes += audit.state_bytes
             self.findings += [finding._asdict() for finding in audit.findings]
@@ -126,15 +126,15 @@ class Totals:
         for name, numbers in record.replies.items():
             for device in by_kind["accepted"]:
                 self.measured[name][device] = numbers[device]
-        for device, reason in (*record.stray, *record.attendance.rejected.items()):
+        for device, reason in (*record.stray, *record.participation.rejected.items()):
             self.reasons[device] = reason
-        for device in record.attendance.recovered:
+        for device in record.participation.recovered:
             self.recovered[device] += 1
 
     def _add_claims(self, record: RoundRecord) -> None:
-        for device, count in record.attendance.samples.items():
+        for device, count in record.participation.samples.items():
             self.claimed[device]["samples"] = count
-        for device, count in record.attendance.held_out.items():
+        for device, count in record.participation.held_out.items():
             self.claimed[device]["held_out"] = count
         for device, build in record.unlike.items():
             self.unlike[str(device)] = build

@@ -36,10 +36,10 @@ from comlad.experiment import Prepared, draw_participants
 from comlad.problems import PROBLEMS
 from comlad.process.memory import Patch, UndoLog, patched
 from comlad.runs import (
-    Attendance,
     ByteCount,
     Estimates,
     Metrics,
+    Participation,
     ReplyMeasures,
     RoundRecord,
     Totals,
@@ -64,7 +64,7 @@ class OpenRound:
         out: The ids of the devices that were out of the run in the round before.
     """
 
-    # Numbers of samples by device id, as in `Attendance`: to be set before the round closes.
+    # Numbers of samples by device id, as in `Participation`: to be set before the round closes.
     samples: Mapping[int, int] = MappingProxyType({})
     held_out: Mapping[int, int] = MappingProxyType({})
 
@@ -106,12 +106,12 @@ class OpenRound:
         samples = first_samples(self._prepared, self._first_samples, stated)
         return self.replies.shortfall() or weight_shortfall(self.replies, samples)
 
-    def reject_as(self, attendance: Attendance) -> None:
+    def reject_as(self, participation: Participation) -> None:
         """Reject the replies, and exclude the devices, that a recorded round did."""
-        for device in attendance.excluded:
-            self.replies.exclude(device, attendance.rejected.get(device, ""))
-        for device, reason in attendance.rejected.items():
-            if device not in attendance.excluded:
+        for device in participation.excluded:
+            self.replies.exclude(device, participation.rejected.get(device, ""))
+        for device, reason in participation.rejected.items():
+            if device not in participation.excluded:
                 self.replies.reject(device, reason)
 
     @property
@@ -119,10 +119,10 @@ class OpenRound:
         """Whether devices that lost their estimator state get all of it from the server."""
         return can_recover_fully(self._prepared.experiment.estimator)
 
-    def attendance(self, audit: RoundAudit | None = None) -> Attendance:
+    def participation(self, audit: RoundAudit | None = None) -> Participation:
         """The devices whose reply is missing or rejected so far, and a concluded audit."""
         replies = self.replies
-        return Attendance(
+        return Participation(
             missing=frozenset(replies.missing()),
             rejected=dict(replies.rejected),
             recovered=frozenset(self.recovered),
@@ -289,17 +289,17 @@ class Session:
         """The record of a round that took so long, without metrics. It keeps no model alive."""
         opened, state = closed.opened, closed.state
         self._latest, self._latest_ledger = state, self.auditor.ledger if self.auditor else None
-        attendance = opened.attendance(closed.audit)
+        participation = opened.participation(closed.audit)
         outcome, count = closed.outcome, self.totals.devices
         replies: ReplyMeasures = {}
         if opened.measures_replies:
-            accepted = attendance.accepted(count)
+            accepted = participation.accepted(count)
             replies = measure_replies(count, accepted, outcome.distances, opened.reply_seconds)
         sent = opened.byte_count.totals()
         return RoundRecord(
             round=state.round - 1,
             update_norm=finite(outcome.update_norm),
-            attendance=attendance,
+            participation=participation,
             bytes=sent,
             device_bytes=opened.byte_count.by_device(),
             stream_bytes=opened.byte_count.by_stream(),

@@ -20,7 +20,7 @@ from comlad.engine import (
 )
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, process_groups
-from comlad.runs import Attendance, AuditRecord, Direction, RoundRecord
+from comlad.runs import AuditRecord, Direction, Participation, RoundRecord
 from comlad.session._session import ClosedRound, OpenRound, Session
 from comlad.session._snapshot import Snapshot
 from comlad.wire import count_state_message, encode_state_request, state_chunks
@@ -36,7 +36,7 @@ class Simulation:
     Args:
         prepared: The experiment.
         per_process: Devices per process in the networked run; affects only the byte counts.
-        attendance: To repeat a recorded run: for each round, which replies were missing or
+        participation: To repeat a recorded run: for each round, which replies were missing or
             rejected, the devices' weights, and what audits found. None: all are accepted.
         snapshot: The snapshot of an earlier run to continue from.
         observe: Called in every round with the assignment of all devices and their payloads.
@@ -50,7 +50,7 @@ class Simulation:
         prepared: Prepared,
         *,
         per_process: int = 1,
-        attendance: Sequence[Attendance] | None = None,
+        participation: Sequence[Participation] | None = None,
         snapshot: Snapshot | None = None,
         observe: Observer | None = None,
     ) -> None:
@@ -61,12 +61,12 @@ class Simulation:
         self._recorded_states = self._states  # after the last recorded round
         honest, byzantine = process_groups(devices, prepared.experiment.seed, per_process)
         self._processes = (*honest, *byzantine)
-        self._attendance, self._observe = attendance, observe
+        self._participation, self._observe = participation, observe
         self._samples = prepared.samples
         self._committed = CommittedStates() if prepared.commitment_bytes else None
         self._gone: set[int] = set()  # devices that audits have excluded
         # The rounds of a recorded run did close, even if below the quorum.
-        self._may_close = attendance is not None or devices.skips_rounds
+        self._may_close = participation is not None or devices.skips_rounds
         downlink = prepared.experiment.downlink
         self._sends_changes = downlink.delta or downlink.bits is not None
         # The `Broadcast.model_id` of the model that each process has.
@@ -81,15 +81,21 @@ class Simulation:
             RoundError: Too few replies were accepted.
         """
         round, auditor = self.session.state.round, self.session.auditor
-        if self._attendance is not None and round >= len(self._attendance):
+        if self._participation is not None and round >= len(self._participation):
             raise RoundError(f"the recorded run was stopped after {round} rounds")
         if auditor is not None and len(auditor.out) > len(self._gone):
             self._disconnect(auditor.gone(round))
-        attendance = Attendance() if self._attendance is None else self._attendance[round]
-        opened = self.session.open_round(attendance.participants)
+        participation = (
+            Participation() if self._participation is None else self._participation[round]
+        )
+        opened = self.session.open_round(participation.participants)
         plan, replies = opened.plan, opened.replies
         before = recover_states(
-            self._group.estimator, plan, opened.estimator_states, self._states, attendance.recovered
+            self._group.estimator,
+            plan,
+            opened.estimator_states,
+            self._states,
+            participation.recovered,
         )
         opened.recovered.update(
             i for i, state in before.items() if state is not self._states.get(i)
@@ -106,22 +112,24 @@ class Simulation:
         if len(payloads) < len(plan.tasks):
             sent = dict(zip(group.devices, payloads, strict=True))
             payloads = [sent.get(device) for device in range(len(plan.tasks))]
-        opened.reject_as(attendance)
-        if left_out := attendance.missing | attendance.rejected.keys():
+        opened.reject_as(participation)
+        if left_out := participation.missing | participation.rejected.keys():
             payloads = [None if i in left_out else p for i, p in enumerate(payloads)]
         self._deliver(opened, payloads)
-        if self._samples and attendance.samples:  # as recorded: none of devices that never joined
+        if (
+            self._samples and participation.samples
+        ):  # as recorded: none of devices that never joined
             own = {device: self._samples[device] for device in replies.accepted}
-            opened.samples = {**own, **attendance.samples}
+            opened.samples = {**own, **participation.samples}
         elif self._samples:
             opened.samples = self._samples
         if not self._may_close and (shortfall := opened.shortfall(opened.samples)) is not None:
             raise RoundError(f"round {plan.round}: {shortfall}")
-        recorded = attendance.audit
+        recorded = participation.audit
         closed = self.session.close_round(opened, audited=recorded.audited if recorded else None)
         if auditor is not None:
             self._audit(auditor, closed, recorded)
-        self._states = states_after_round(before, after, closed.state, attendance.missing)
+        self._states = states_after_round(before, after, closed.state, participation.missing)
         return closed
 
     def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:

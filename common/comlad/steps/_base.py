@@ -22,7 +22,7 @@ class ScheduledStep:
         factor: The factor at each milestone.
         cosine: Cosine decay to zero, γ_t = γ (1 + cos(πt/T)) / 2, over T rounds; true: over all
             rounds of the run.
-        warm_up: Rounds in which γ_t rises linearly, from γ / warm_up to γ.
+        warmup: Rounds in which γ_t rises linearly, from γ / warmup to γ.
     """
 
     learning_rate: float
@@ -30,7 +30,7 @@ class ScheduledStep:
     milestones: tuple[int, ...] = ()
     factor: float = 0.1
     cosine: bool | int = False
-    warm_up: int = 0
+    warmup: int = 0
 
     def __post_init__(self) -> None:
         rate, decay, first = self.learning_rate, self.decay, min(self.milestones, default=1)
@@ -40,7 +40,7 @@ class ScheduledStep:
         require(0 < self.factor < inf, "factor", self.factor, "must be a positive number")
         requirement = "must be true, false or a number of rounds from 1 up"
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
-        require(self.warm_up >= 0, "warm_up", self.warm_up, "must be a number of rounds from 0 up")
+        require(self.warmup >= 0, "warmup", self.warmup, "must be a number of rounds from 0 up")
 
     def resolved(self, rounds: int) -> Self:
         return replace(self, cosine=rounds) if self.cosine is True else self
@@ -53,8 +53,8 @@ class ScheduledStep:
                 rate *= self.factor
         if self.cosine:
             rate *= (1 + cos(pi * min(round / self.cosine, 1))) / 2
-        if round < self.warm_up:
-            rate *= (round + 1) / self.warm_up
+        if round < self.warmup:
+            rate *= (round + 1) / self.warmup
         return rate
 
 

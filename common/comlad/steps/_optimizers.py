@@ -22,20 +22,20 @@ class Optimizer(ABC):
 
     Args:
         learning_rate: γ, for the gradient of the mean loss of a minibatch.
-        warm_up: A device's first steps, in which the rate rises linearly from γ / warm_up to γ.
+        warmup: A device's first steps, in which the rate rises linearly from γ / warmup to γ.
         clip: The norm to which longer gradients are scaled down; 0: no clipping.
         weight_decay: λ, for all parameters.
     """
 
     learning_rate: float
-    warm_up: int = 0
+    warmup: int = 0
     clip: float = 1.0
     weight_decay: float = 0.0
 
     def __post_init__(self) -> None:
         rate, decay = self.learning_rate, self.weight_decay
         require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
-        require(self.warm_up >= 0, "warm_up", self.warm_up, "must be a number of steps from 0 up")
+        require(self.warmup >= 0, "warmup", self.warmup, "must be a number of steps from 0 up")
         require(0 <= self.clip < inf, "clip", self.clip, "must be a positive norm, or 0 for none")
         require(0 <= decay < inf, "weight_decay", decay, "must be from 0 up")
 
@@ -64,7 +64,7 @@ class Optimizer(ABC):
             parts = (gradient[block] for block in blocks(len(gradient)))
             if (norm := sqrt(sum(float(part @ part) for part in parts))) > self.clip:
                 gradient *= self.clip / norm
-        rate = self.learning_rate * min((done + 1) / max(self.warm_up, 1), 1)
+        rate = self.learning_rate * min((done + 1) / max(self.warmup, 1), 1)
         self._update(model, gradient, moments, done, rate)
 
     def load(self) -> None:

@@ -186,7 +186,7 @@ def encode_ready(  # noqa: PLR0917  # the fields of `ReadyClaims`
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
         raise ConfigError(
             f"the scales of these devices have {ready.ByteSize():,} bytes: must be below "
-            f'{MAX_JOIN_BYTES:,}; have fewer devices in a process, or standardise = "test"'
+            f'{MAX_JOIN_BYTES:,}; have fewer devices in a process, or standardize = "test"'
         )
     return pb.TrainRequest(ready=ready).SerializeToString()
 

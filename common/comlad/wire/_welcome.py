@@ -13,8 +13,8 @@ from comlad.compression import (
     COMPRESSORS,
     Compressor,
     RandomSparsification,
+    RoundRobin,
     TopK,
-    Turns,
     chain_compressors,
     chain_stages,
 )
@@ -340,7 +340,7 @@ def _with_kept_count(stage: Compressor, width: int) -> Compressor:
 
     Devices in other languages may round a fraction differently, or take 1.0 (all) for 1.
     """
-    if isinstance(stage, RandomSparsification | TopK | Turns):
+    if isinstance(stage, RandomSparsification | TopK | RoundRobin):
         return replace(stage, keep=stage.kept_count(width))
     return stage
 
@@ -351,8 +351,8 @@ def _component(family: Registry[T], part: T) -> pb.Component:
     unused = () if is_on_devices(part) else getattr(part, "SERVER_ONLY", ())
     for name in (*unused, *getattr(part, "EVALUATION_KEYS", ())):
         table.pop(name, None)
-    if table.get("standardise") == "test":  # devices get the scales, but not the key test
-        table["standardise"] = True
+    if table.get("standardize") == "test":  # devices get the scales, but not the key test
+        table["standardize"] = True
     table, digests = without_directories(table)
     return pb.Component(
         kind=table.pop("kind"),

@@ -92,7 +92,7 @@ def add_run(add_parser: Callable[..., ArgumentParser]) -> None:
     text = "rounds between two checkpoints (default: %(default)s)"
     add("--checkpoint-every", type=int, default=50, metavar="K", help=text)
     add(
-        "--attendance",
+        "--replay",
         type=Path,
         metavar="ROUNDS.jsonl",
         help="repeat a networked run with its missing and rejected replies, from its rounds.jsonl; "
@@ -118,7 +118,7 @@ def _run(options: Namespace) -> None:
         report=options.report,
         out=options.out,
         as_json=options.json,
-        attendance=options.attendance,
+        participation=options.replay,
         checkpoint_options=CheckpointOptions(
             resume=options.resume or options.resume_from is not None,
             resume_from=options.resume_from,

@@ -104,7 +104,7 @@ def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
     """The most frequent reasons, in this order."""
     rounds = defaultdict[tuple[int, str, str], list[int]](list)
     for record in records:
-        for device, reason in record.attendance.rejected.items():
+        for device, reason in record.participation.rejected.items():
             rounds[device, "rejected", reason].append(record.round)
         for device, reason in record.stray:
             rounds[device, "stray", reason].append(record.round)

@@ -121,7 +121,7 @@ class EventLog:
                 "event": "round",
                 **record.progress(),
                 "update_norm": record.update_norm,
-                "missing": sorted(record.attendance.missing),
+                "missing": sorted(record.participation.missing),
                 "seconds": record.seconds,
                 "phases": record.phases,
             }

@@ -141,10 +141,10 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
     if caught.samples:
         yield caught
     text = "Rounds in which a device's reply was accepted."
-    attendance = CounterMetricFamily("comlad_attendance", text, labels=["device"])
+    participation = CounterMetricFamily("comlad_participation", text, labels=["device"])
     for device in status.devices:
-        attendance.add_metric([str(device.device)], device.accepted)
-    yield attendance
+        participation.add_metric([str(device.device)], device.accepted)
+    yield participation
     for claim, text in _CLAIMS.items():
         claims = GaugeMetricFamily(f"comlad_claimed_{claim}", text, labels=["device"])
         for device in status.devices:

@@ -104,7 +104,7 @@ class StatusTracker:
         devices = event.get("devices", ())
         match event["event"]:
             case "round":
-                self._late = self._connected & event["record"].attendance.missing
+                self._late = self._connected & event["record"].participation.missing
             case "late":
                 self._late = self._connected.intersection(devices)
             case "ready":

@@ -64,7 +64,7 @@ def test_the_direction_converges_to_that_of_the_largest_variance() -> None:
     assert np.sqrt((direction**2).sum()) == pytest.approx(1)
 
 
-def test_the_direction_stays_after_the_warm_up() -> None:
+def test_the_direction_stays_after_the_warmup() -> None:
     directions = [state["direction"].tobytes() for _, state in run(Mimic(3), vectors_of(6))]
 
     assert len(set(directions)) == 3

@@ -14,7 +14,7 @@ from comlad.engine._weights import round_weights
 from comlad.errors import MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
-from comlad.runs import Attendance, Finding, RoundRecord
+from comlad.runs import Finding, Participation, RoundRecord
 from comlad.session import Simulation
 
 FIXED = {"tasks": "fixed"}
@@ -47,12 +47,12 @@ class TestEveryEstimator:
         snapshot = whole.snapshot()
         snapshot = replace(snapshot, summary=json.loads(json.dumps(snapshot.summary)))
         lines = [json.dumps(record.to_json()) for record in (*records, *finish(whole))]
-        attendance = [RoundRecord.from_json(json.loads(line)).attendance for line in lines]
+        participation = [RoundRecord.from_json(json.loads(line)).participation for line in lines]
 
         assert sorted(finding.device for finding in findings(whole)) == [1, 3]
         for other in (
             Simulation(prepared, snapshot=snapshot),
-            Simulation(prepared, attendance=attendance),
+            Simulation(prepared, participation=participation),
         ):
             finish(other)
             ours, theirs = (each.session.summary("", 0, {}) for each in (whole, other))
@@ -62,9 +62,9 @@ class TestEveryEstimator:
         assignments = "audit.per_round=5", "devices.byzantine=0"
         prepared = audited(*assignments, **with_estimator(kind))
         one, two = frozenset([1]), frozenset([1, 2])
-        attendance = [Attendance(), Attendance(one, recovered=two), Attendance()] * 2
-        attendance[4] = Attendance(frozenset(range(5)), recovered=one)  # the round is skipped
-        simulation = Simulation(prepared, attendance=attendance)
+        participation = [Participation(), Participation(one, recovered=two), Participation()] * 2
+        participation[4] = Participation(frozenset(range(5)), recovered=one)  # the round is skipped
+        simulation = Simulation(prepared, participation=participation)
 
         assert not findings(simulation)
         assert simulation.session.totals.audited == 24
@@ -108,7 +108,7 @@ def test_works_with_other_parts(changes: dict[str, Any]) -> None:
 def test_excludes_at_the_last_strike_from_the_next_round_on() -> None:
     records = finish(Simulation(audited("audit.per_round=5", "audit.strikes=2")))
 
-    assert [sorted(each.attendance.rejected) for each in records] == [[]] * 2 + [[1, 3]] * 4
+    assert [sorted(each.participation.rejected) for each in records] == [[]] * 2 + [[1, 3]] * 4
     assert not any(each.stray for each in records)
 
 
@@ -130,7 +130,9 @@ def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
     table = {"per_round": 1e-9, "alert": 8, "closing": 0}
     records = finish(simulation := Simulation(audited(audit=table, rounds=30)))
 
-    rounds = [one.round for one in records if one.attendance.audit and one.attendance.audit.audited]
+    rounds = [
+        one.round for one in records if one.participation.audit and one.participation.audit.audited
+    ]
     assert rounds == list(range(findings(simulation)[-1].round + 9))
 
 
@@ -168,7 +170,7 @@ def test_draws_participants_among_the_others() -> None:
 
     last = finish(simulation)[-1]
 
-    assert (last.attendance.participants, last.skipped) == ((0, 2, 4), None)
+    assert (last.participation.participants, last.skipped) == ((0, 2, 4), None)
 
 
 def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:

@@ -132,14 +132,14 @@ def test_binds_a_device_to_its_states() -> None:
     "kind",
     [
         *PRIVATE_STATES,
-        *(pytest.param(x, marks=pytest.mark.torch) for x in ("all", "turns", "top-k")),
+        *(pytest.param(x, marks=pytest.mark.torch) for x in ("all", "round-robin", "top-k")),
     ],
 )
 @pytest.mark.parametrize("compressor", [None, {"kind": "qsgd", "levels": 255}])
 def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
     """In a round without an audit, a device can commit to any state."""
     tables: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": compressor}
-    if kind in ("all", "turns", "top-k"):
+    if kind in ("all", "round-robin", "top-k"):
         tables = {
             "local": {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2},
             "exchange": {"coordinates": kind},

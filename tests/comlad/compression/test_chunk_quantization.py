@@ -7,7 +7,7 @@ import pytest
 from samples import draws, fresh_rng
 
 from comlad.audit._comparison import could_give
-from comlad.compression import Chain, ChunkQuantization, TopK, Turns, keep_for_bits
+from comlad.compression import Chain, ChunkQuantization, RoundRobin, TopK, keep_for_bits
 from comlad.compression._packing import unpack_codes
 from comlad.errors import MessageError
 
@@ -76,7 +76,7 @@ def test_rejects_hostile_bytes(data: str, reason: str) -> None:
 
 
 @pytest.mark.parametrize("bits", [0.05, 0.156, 1.0])
-@pytest.mark.parametrize("sparsifier", [Turns, lambda keep: TopK(keep, chunk=4096)])
+@pytest.mark.parametrize("sparsifier", [RoundRobin, lambda keep: TopK(keep, chunk=4096)])
 def test_keep_for_bits_gives_so_many_bits(sparsifier: Any, bits: float) -> None:
     vector, values = fresh_rng().normal(size=200_000), ChunkQuantization(2)
 

@@ -41,7 +41,7 @@ COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "chunk-quantization", "values": 1}],
     [{"kind": "chunk-quantization", "values": 4, "chunk": 8}],
     [{"kind": "top-k", "keep": 0.3, "chunk": 8}, {"kind": "chunk-quantization"}],
-    [{"kind": "turns", "keep": 0.3}, {"kind": "chunk-quantization", "values": 8}],
+    [{"kind": "round-robin", "keep": 0.3}, {"kind": "chunk-quantization", "values": 8}],
     [{"kind": "natural"}],
     [{"kind": "natural", "values": "float64"}],
     [{"kind": "qsgd", "levels": 1}],

@@ -143,7 +143,7 @@ def numbered(*sizes: int) -> dict[str, Any]:
 
 
 def test_a_device_holds_out_a_part_of_its_samples() -> None:
-    problem = SampleData(data="devices", shape=(1,), classes=2, standardise=False)
+    problem = SampleData(data="devices", shape=(1,), classes=2, standardize=False)
     keys = {0: b"a" * 16, 2: b"b" * 16}
 
     kept, held_out = hold_out(problem, numbered(10, 0, 15, 5), keys)
@@ -163,7 +163,7 @@ def test_a_device_holds_out_a_part_of_its_samples() -> None:
 
 def test_a_device_with_more_samples_holds_out_the_same_ones() -> None:
     """Its model has not been trained on them."""
-    problem = SampleData(data="devices", shape=(1,), classes=2, standardise=False)
+    problem = SampleData(data="devices", shape=(1,), classes=2, standardize=False)
 
     before, after = (
         set(hold_out(problem, numbered(size), {0: b"a" * 16})[1][0]["features"].ravel().tolist())
@@ -177,7 +177,7 @@ def test_a_device_with_more_samples_holds_out_the_same_ones() -> None:
 @pytest.mark.parametrize(("fraction", "size"), [(0.2, 2), (0.9, 3)])
 def test_a_device_needs_samples_on_both_sides(fraction: float, size: int) -> None:
     problem = SampleData(
-        data="devices", shape=(1,), classes=2, standardise=False, held_out=fraction
+        data="devices", shape=(1,), classes=2, standardize=False, held_out=fraction
     )
 
     with pytest.raises(ConfigError) as caught:

@@ -45,7 +45,7 @@ def test_only_scales_that_the_experiment_lacks_are_asked_for() -> None:
 
     assert open_columns(regression) == ("weight", "label")
     assert open_columns(replace(regression, means=(1,), deviations=(1,))) == ("label",)
-    assert open_columns(replace(regression, standardise=False)) == ()
+    assert open_columns(replace(regression, standardize=False)) == ()
     assert open_columns(replace(PROBLEM, columns=None, shape=(8, 8))) == ()
 
 

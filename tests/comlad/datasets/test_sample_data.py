@@ -25,7 +25,7 @@ def archive(tmp_path: Path) -> str:
 
 def subsets_of(problem: SampleData, subsets: int) -> list[tuple[list[Any], list[int]]]:
     """The samples of each subset and their labels."""
-    train = replace(problem, standardise=False).load(subsets, 0).train
+    train = replace(problem, standardize=False).load(subsets, 0).train
     cuts = np.cumsum(train["sizes"])[:-1].tolist()
     features, labels = (np.split(train[name], cuts) for name in ("features", "labels"))
     return [(x.tolist(), y.tolist()) for x, y in zip(features, labels, strict=True)]
@@ -44,13 +44,13 @@ def test_labels_become_classes_in_ascending_order(archive: str) -> None:
 def test_only_images_stay_bytes(tmp_path: Path, shape: tuple[int, ...], dtype: type) -> None:
     np.savez(tmp_path / "my.npz", features=np.ones((10, *shape), np.uint8), labels=[0, 1] * 5)
 
-    data = SampleData(data=str(tmp_path / "my.npz"), standardise=False).load(2, 0)
+    data = SampleData(data=str(tmp_path / "my.npz"), standardize=False).load(2, 0)
 
     assert data.train["features"].dtype == data.held_out["features"].dtype == dtype
 
 
-def test_standardised_features_have_mean_0_and_variance_1(archive: str) -> None:
-    features = SampleData(data=archive, standardise=True).load(2, 0).train["features"]
+def test_standardized_features_have_mean_0_and_variance_1(archive: str) -> None:
+    features = SampleData(data=archive, standardize=True).load(2, 0).train["features"]
 
     assert features.mean() == pytest.approx(0)
     assert features.std() == pytest.approx(1)
@@ -67,7 +67,7 @@ class TestSplitByOwner:
     def test_is_the_default_with_a_column_of_owners(self, tmp_path: Path) -> None:
         rows = "".join(f"{i},{i % 2},{'ab'[i // 6]}\n" for i in range(12))
         (tmp_path / "my.csv").write_text("age,label,user\n" + rows)
-        problem = SampleData(data=str(tmp_path / "my.csv"), owner="user", standardise=False)
+        problem = SampleData(data=str(tmp_path / "my.csv"), owner="user", standardize=False)
 
         (first, _), (second, _) = subsets_of(problem, 2)
 
@@ -129,7 +129,7 @@ class TestTestSet:
             test_features=np.array([[100], [101]]),
             test_labels=np.array([2, 5]),
         )
-        return SampleData(data=str(directory / "my.npz"), standardise=False, **parameters)
+        return SampleData(data=str(directory / "my.npz"), standardize=False, **parameters)
 
 
 def test_real_labels_are_no_classes(tmp_path: Path) -> None:

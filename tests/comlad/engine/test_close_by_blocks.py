@@ -90,7 +90,7 @@ def test_a_run_has_the_bits_that_a_matrix_gives(
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
-@pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "turns"])
+@pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "round-robin"])
 def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
     kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,7 +81,7 @@ def test_must_keep_both_parts_of_a_complex_number(
     )
 
 
-TURNS = [{"kind": "turns", "keep": 0.08}, {"kind": "chunk-quantization"}]
+TURNS = [{"kind": "round-robin", "keep": 0.08}, {"kind": "chunk-quantization"}]
 TOP_K = [{"kind": "top-k", "keep": 0.08, "chunk": 64}, {"kind": "chunk-quantization"}]
 MIXED = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}

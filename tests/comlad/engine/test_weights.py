@@ -23,7 +23,7 @@ from comlad.session import Snapshot, simulate
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)
 OWN = {"kind": "softmax-regression", "data": "devices", "shape": [19], "classes": 2}
-WEIGHTS = OWN | {"standardise": False, "weights": "samples"}
+WEIGHTS = OWN | {"standardize": False, "weights": "samples"}
 
 
 def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) -> Prepared:

@@ -13,10 +13,10 @@ from comlad.audit._commitments import state_digest
 from comlad.engine._local_steps import OptimizerSteps
 from comlad.estimators import TRAINED_ROUNDS
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.runs import Attendance
+from comlad.runs import Participation
 from comlad.session import Simulation
 
-RECIPES = ["turns", "top-k", "all"]
+RECIPES = ["round-robin", "top-k", "all"]
 Q = 200
 
 
@@ -39,14 +39,14 @@ def decoded(payload: Any) -> Any:
     return vector
 
 
-def messages(prepared: Prepared, attendance: Sequence[Attendance] | None = None) -> list[Any]:
+def messages(prepared: Prepared, participation: Sequence[Participation] | None = None) -> list[Any]:
     """The assignment of each round, and the decoded messages of shape (5, Q)."""
     seen = []
 
     def observe(assignment: Any, payloads: Any) -> None:
         seen.append((assignment, np.array([*map(decoded, payloads)])))
 
-    finish(Simulation(prepared, attendance=attendance, observe=observe))
+    finish(Simulation(prepared, participation=participation, observe=observe))
     return seen
 
 
@@ -60,19 +60,22 @@ def finish(simulation: Simulation) -> dict[str, Any]:
 class TestEveryRecipe:
     @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
     def test_sends_what_a_plain_loop_does(self, coordinates: str, factor: int) -> None:
-        settings = f"attack.factor={factor}", "local.batch=99", "local.optimizer.warm_up=8"
+        settings = f"attack.factor={factor}", "local.batch=99", "local.optimizer.warmup=8"
         prepared = attacked(
             coordinates, "sign-flip", *settings, rounds=7, coding={"tasks": "fixed"}
         )
-        attendance = [Attendance()] * 7
-        attendance[1], attendance[4] = Attendance(frozenset([4])), Attendance(rejected={4: "no"})
+        participation = [Participation()] * 7
+        participation[1], participation[4] = (
+            Participation(frozenset([4])),
+            Participation(rejected={4: "no"}),
+        )
         data, compressor = prepared.data.train, prepared.experiment.compressor
         z, labels = (data[name][-data["sizes"][4] :] for name in ("features", "targets"))
 
         kept = np.zeros(Q), np.zeros(Q), 0
-        for assignment, sent in messages(prepared, attendance):
+        for assignment, sent in messages(prepared, participation):
             (error, momentum, steps), w = kept, assignment.model
-            y = w - (1 - 0.7 / 2.125) ** 3 * error if coordinates == "turns" else w
+            y = w - (1 - 0.7 / 2.125) ** 3 * error if coordinates == "round-robin" else w
             for _ in range(3):
                 gradient, steps = (z @ y - labels) @ z / len(z), steps + 1
                 momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))
@@ -111,7 +114,7 @@ class TestEveryRecipe:
     ("name", "value"), [("unsent", 1e35), ("first_moment", 1e-9), (TRAINED_ROUNDS, -1e308)]
 )
 def test_a_forged_state_excuses_no_reply(name: str, value: float) -> None:
-    simulation = Simulation(recipe("turns", "audit.per_round=5"))
+    simulation = Simulation(recipe("round-robin", "audit.per_round=5"))
     simulation.run_round()
     audit: Any = simulation.run_round().audit
     case, verdict = audit.verdicts[0]
@@ -129,7 +132,7 @@ def test_a_rate_of_one_averages_the_models() -> None:
     assert second.model == pytest.approx((first.model - sent).mean(axis=0))
 
 
-@pytest.mark.parametrize("coordinates", ["turns", "top-k"])
+@pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 class TestAttacks:
     @pytest.mark.parametrize("kind", ATTACKS.builtin)
     def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:

@@ -7,7 +7,7 @@ from samples import config_error, draws, exchanging, fresh_rng, small
 
 from comlad.experiment import prepare, read_experiment, run_warnings, write_experiment
 
-MASK = "compressor.kind=turns compressor.keep=0.5 step.learning_rate=1"
+MASK = "compressor.kind=round-robin compressor.keep=0.5 step.learning_rate=1"
 
 
 def written(settings: str = "") -> dict[str, Any]:
@@ -22,7 +22,7 @@ def written(settings: str = "") -> dict[str, Any]:
         ("", "sparse-loco", "mean-of-senders"),
         ("devices.tolerate=1", "own-model", "trimmed-mean"),
         ("devices.tolerate=1 aggregator.kind=median", "own-model", "median"),
-        ("exchange.coordinates=turns", "own-model", "mean"),
+        ("exchange.coordinates=round-robin", "own-model", "mean"),
         ("exchange.coordinates=all", "diloco", "mean"),
         ("exchange.coordinates=all exchange.values=16", "diloco", "mean"),
         ("exchange.coordinates=all exchange.values=2", "own-model", "mean"),
@@ -36,7 +36,7 @@ def test_chooses_parts_without_a_warning(settings: str, estimator: str, rule: st
 
 
 @pytest.mark.parametrize("values", [1, 2, 8, 16, 32])
-@pytest.mark.parametrize("coordinates", ["turns", "top-k"])
+@pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 def test_sends_as_many_bits_as_it_is_given(coordinates: str, values: int) -> None:
     exchange = {"coordinates": coordinates, "values": values, "bits": 0.3}
     compressor = read_experiment(exchanging(exchange=exchange)).compressor
@@ -133,7 +133,7 @@ def test_names_the_shortest_chunk_that_keeps_a_value() -> None:
     [("bits=0.156", 0.796, 2.8), ("bits=2", 0, 1.1), ("error=1", 1, 1), ("error=0.9", 0.9, 1.4)],
 )
 def test_makes_up_for_the_decay_of_turns(setting: str, error: float, rate: float) -> None:
-    tables = written(f"exchange.coordinates=turns exchange.{setting}")
+    tables = written(f"exchange.coordinates=round-robin exchange.{setting}")
 
     assert tables["estimator"]["error"] == pytest.approx(error, abs=1e-3)
     assert tables["step"]["learning_rate"] == rate

@@ -30,7 +30,7 @@ def file_rows(directory: Path, **parameters: Any) -> list[list[float]]:
     """All samples of FILE after preprocessing."""
     (directory / "data").write_bytes(FILE)
     problem = as_in_paper(
-        data=str(directory / "data"), held_out=0.2, standardise=False, **parameters
+        data=str(directory / "data"), held_out=0.2, standardize=False, **parameters
     )
     data = problem.load(1, 0)
     rows = [*np.asarray(data.train["features"]), *np.asarray(data.held_out["features"])]
@@ -123,7 +123,7 @@ def test_has_the_documented_smoothness(regularizer: Any, bias: bool, constant: f
 
 
 class TestSamples:
-    def test_are_standardised_over_the_training_samples(self) -> None:
+    def test_are_standardized_over_the_training_samples(self) -> None:
         rows = train_rows(as_in_paper(unit_rows=False))
 
         assert rows.shape == (455, 30)

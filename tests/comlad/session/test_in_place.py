@@ -13,13 +13,13 @@ from comlad.session import ClosedRound, Session
 PROBLEM = {"kind": "quadratic", "dimension": 2000}
 SPARSE = {
     "problem": PROBLEM,
-    "compressor": {"kind": "turns", "keep": 10},
+    "compressor": {"kind": "round-robin", "keep": 10},
     "estimator": {"kind": "plain", "biased": True},
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": 0.1},
 }
 CASES: dict[str, dict[str, Any]] = {
-    "turns": {},
+    "round-robin": {},
     "turns, few bits down": {"downlink": {"bits": 2}},
     "top-k, few bits down": {"compressor": {"kind": "top-k", "keep": 10}, "downlink": {"bits": 2}},
 }

@@ -11,7 +11,7 @@ from comlad.attacks import SignFlip
 from comlad.engine import Assignment, StateHistory, device_messages
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
-from comlad.runs import Attendance
+from comlad.runs import Participation
 from comlad.session import ClosedRound, OpenRound, Session, Simulation
 from comlad.wire import (
     ModelCopy,
@@ -132,11 +132,11 @@ def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
     prepared = random_experiment(rng)
     devices = range(prepared.experiment.devices.count)
     per_process = rng.choice((1, 2, 5)) if len(devices) < 256 else 60
-    attendance = [
-        Attendance(missing=frozenset(device for device in devices if rng.random() < share))
+    participation = [
+        Participation(missing=frozenset(device for device in devices if rng.random() < share))
         for share in (0, 0.2, 0, 0.4)
     ]
-    simulation = Simulation(prepared, per_process=per_process, attendance=attendance)
+    simulation = Simulation(prepared, per_process=per_process, participation=participation)
     session = Session(prepared)
     honest, byzantine = process_groups(
         prepared.experiment.devices, prepared.experiment.seed, per_process
@@ -146,7 +146,7 @@ def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
         *(Process(prepared, group, byzantine=True) for group in byzantine),
     ]
 
-    for away in attendance:
+    for away in participation:
         simulated = simulation.run_round()
         simulation.record(simulated)
         closed = run_round(session, processes, away.missing, rng)

@@ -101,7 +101,7 @@ def test_continues_without_missing_devices() -> None:
     summary, records = run(small(), missing=[3])
 
     assert summary["rounds"] == 3
-    assert [record.attendance.missing for record in records] == [{3}] * 3
+    assert [record.participation.missing for record in records] == [{3}] * 3
     assert summary["faults"]["by_device"] == {"3": {"missing": 3, "rejected": 0, "stray": 0}}
 
 

@@ -13,12 +13,14 @@ from comlad.attacks import StatefulAttack
 from comlad.engine import DeviceState, LastAccepted, ServerState
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, read_experiment
-from comlad.runs import Attendance
+from comlad.runs import Participation
 from comlad.session import Session, Simulation, Snapshot, fixed_settings
 
 ROUNDS = 5
 # A device that misses every second round.
-ATTENDANCE = [Attendance(frozenset({4}) if round % 2 else frozenset()) for round in range(ROUNDS)]
+ATTENDANCE = [
+    Participation(frozenset({4}) if round % 2 else frozenset()) for round in range(ROUNDS)
+]
 
 
 def through_a_file(snapshot: Snapshot) -> Snapshot:
@@ -32,13 +34,13 @@ def through_a_file(snapshot: Snapshot) -> Snapshot:
 
 def run(prepared: Prepared, resume: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """The summary and the records of a run, which is stopped and resumed after every round."""
-    simulation = Simulation(prepared, attendance=ATTENDANCE)
+    simulation = Simulation(prepared, participation=ATTENDANCE)
     lines = []
     while not simulation.session.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
         if resume:
             snapshot = through_a_file(simulation.snapshot())
-            simulation = Simulation(prepared, attendance=ATTENDANCE, snapshot=snapshot)
+            simulation = Simulation(prepared, participation=ATTENDANCE, snapshot=snapshot)
     return simulation.session.summary("inprocess", 0.0, {}), lines
 
 

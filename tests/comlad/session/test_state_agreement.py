@@ -23,7 +23,7 @@ from comlad.engine import (
 )
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared, draw_participants
-from comlad.runs import read_attendance
+from comlad.runs import read_participation
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire import decode_estimator_state, encode_estimator_state
@@ -193,8 +193,8 @@ def test_an_in_process_run_repeats_a_recorded_one(
     for _ in range(ROUNDS):
         cluster.round(lose=0.2, restart=0.1, reject=0.1)
 
-    attendance = read_attendance(cluster.rounds_jsonl, DEVICES, ROUNDS)
-    simulation = Simulation(cluster.prepared, attendance=attendance)
+    participation = read_participation(cluster.rounds_jsonl, DEVICES, ROUNDS)
+    simulation = Simulation(cluster.prepared, participation=participation)
     for _ in range(ROUNDS):
         simulation.run_round()
 

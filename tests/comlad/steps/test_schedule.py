@@ -16,8 +16,8 @@ from comlad.steps import Sgd
         ({"milestones": (10, 20)}, {9: 8.0, 10: 0.8, 19: 0.8, 20: 0.08}),
         ({"milestones": (10,), "factor": 0.5}, {9: 8.0, 10: 4.0}),
         ({"cosine": 100}, {0: 8.0, 50: 4.0, 75: 1.171573, 100: 0.0, 101: 0.0}),
-        ({"warm_up": 4}, {0: 2.0, 1: 4.0, 3: 8.0, 4: 8.0}),
-        ({"warm_up": 4, "decay": 1.0}, {0: 2.0, 1: 2.0, 3: 2.0, 7: 1.0}),
+        ({"warmup": 4}, {0: 2.0, 1: 4.0, 3: 8.0, 4: 8.0}),
+        ({"warmup": 4, "decay": 1.0}, {0: 2.0, 1: 2.0, 3: 2.0, 7: 1.0}),
     ],
 )
 def test_has_the_learning_rate_of_each_round(
@@ -45,7 +45,7 @@ def test_ends_the_cosine_with_the_run() -> None:
         ({"milestones": (5, 0)}, r"milestones = \[5, 0\]: must be rounds from 1 up"),
         ({"factor": 0.0}, "factor = 0.0: must be a positive number"),
         ({"cosine": 0}, "cosine = 0: must be true, false or a number of rounds from 1 up"),
-        ({"warm_up": -1}, "warm_up = -1: must be a number of rounds from 0 up"),
+        ({"warmup": -1}, "warmup = -1: must be a number of rounds from 0 up"),
     ],
 )
 def test_refuses_an_impossible_schedule(keys: dict[str, Any], message: str) -> None:

@@ -16,7 +16,10 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, ModelCopy, RoundDecoder, parse_response
 
 Q = 512
-DENSE, TURNS, TOP_K = {"kind": "identity"}, *({"kind": k, "keep": 8} for k in ("turns", "top-k"))
+DENSE, TURNS, TOP_K = (
+    {"kind": "identity"},
+    *({"kind": k, "keep": 8} for k in ("round-robin", "top-k")),
+)
 
 
 def run(compressor: Any, *assignments: str) -> Prepared:

@@ -39,7 +39,7 @@ def _samples() -> Samples:
 @cache
 def _split(kind: str, seed: int) -> Data:
     alpha = _ALPHAS[kind]
-    problem = SampleData(data="breast-cancer", split="dirichlet", alpha=alpha, standardise=False)
+    problem = SampleData(data="breast-cancer", split="dirichlet", alpha=alpha, standardize=False)
     return problem.split_into(_HOSPITALS, seed, _samples())
 
 

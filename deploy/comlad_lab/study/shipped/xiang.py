@@ -23,7 +23,7 @@ def perceptron() -> Any:
 
 @cache
 def images() -> tuple[NDArray[Any], ...]:
-    """Standardised training images with their labels, and the same of the test set."""
+    """Standardized training images with their labels, and the same of the test set."""
     train = read_samples("fashion-mnist")
     values = ((np.arange(256) / 255 - _MEAN) / _DEVIATION).astype(np.float32)
     test = train.test_set()

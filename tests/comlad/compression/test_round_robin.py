@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from samples import small
 
-from comlad.compression import Turns
+from comlad.compression import RoundRobin
 from comlad.engine import local_group
 from comlad.rng import keyed_numbers
 from comlad.session import simulate
@@ -14,7 +14,7 @@ from comlad.session import simulate
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])
 def test_every_coordinate_has_its_turn(length: int, count: int) -> None:
-    turns = Turns(count)
+    turns = RoundRobin(count)
 
     masks = [turns.mask(length, turns.mask_key(1, 5 + t)) for t in range(ceil(length / count))]
 
@@ -27,18 +27,18 @@ def test_keeps_the_coordinates_that_the_protocol_defines() -> None:
     h = [half for m in numbers for half in (m % 2**32, m >> 32)]
     c = [j * 100 // 7 for j in range(8)]
 
-    mask = Turns(7).mask(100, bytes(range(12)) + bytes([9, 0, 0, 0]))
+    mask = RoundRobin(7).mask(100, bytes(range(12)) + bytes([9, 0, 0, 0]))
 
     assert mask.tolist() == [c[j] + (h[j] // 2 + 9) % (c[j + 1] - c[j]) for j in range(7)]
 
 
 def test_a_run_changes_other_coordinates_in_each_round() -> None:
-    prepared = small(compressor={"kind": "turns", "keep": 2}, estimator={"kind": "ef14"})
+    prepared = small(compressor={"kind": "round-robin", "keep": 2}, estimator={"kind": "ef14"})
 
     assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]
 
 
-@pytest.mark.parametrize("kind", ["turns", "random-sparsification", "top-k"])
+@pytest.mark.parametrize("kind", ["round-robin", "random-sparsification", "top-k"])
 def test_a_chain_gives_the_same_from_the_kept_coordinates_alone(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,7 +19,7 @@ _BLOCK = 2**15  # cells at a time, so that temporaries stay in the processor's c
 
 
 @dataclass(frozen=True, slots=True)
-class Turns(BaseSparsifier):
+class RoundRobin(BaseSparsifier):
     """A common mask in which each coordinate has its turn, at least once in ⌈Q/k⌉ rounds.
 
     The vector is cut into k cells of nearly equal length. A round keeps one coordinate of each
@@ -53,7 +53,7 @@ class Turns(BaseSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The key of a round's mask, in a run with this seed."""
-        of_run = run_generator(seed, Stream.TURNS).bytes(_RUN_BYTES)
+        of_run = run_generator(seed, Stream.ROUND_ROBIN).bytes(_RUN_BYTES)
         return of_run + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:

@@ -5,7 +5,7 @@ import pytest
 from samples import small
 
 from comlad.errors import ConfigError
-from comlad.runs import Attendance, read_attendance
+from comlad.runs import Participation, read_participation
 from comlad.session import Session
 
 
@@ -15,26 +15,26 @@ def line(number: int, missing: Any = (), **rejected: str) -> str:
 
 def config_error(*lines: str, rounds: int = 1) -> str:
     with pytest.raises(ConfigError) as caught:
-        read_attendance(lines, devices=3, rounds=rounds)
+        read_participation(lines, devices=3, rounds=rounds)
     return str(caught.value)
 
 
 def test_has_missing_and_rejected_replies_of_each_round() -> None:
     lines = [line(0), line(1, [2, 0]), line(2, [1], **{"2": "too large"})]
 
-    first, second, third = read_attendance(lines, devices=3, rounds=3)
+    first, second, third = read_participation(lines, devices=3, rounds=3)
 
-    assert first == Attendance()
-    assert second == Attendance(frozenset({0, 2}))
-    assert third == Attendance(frozenset({1}), {2: "too large"})
+    assert first == Participation()
+    assert second == Participation(frozenset({0, 2}))
+    assert third == Participation(frozenset({1}), {2: "too large"})
 
 
 def test_has_devices_that_recovered_their_state() -> None:
     record = json.dumps({"round": 0, "missing": [], "rejected": {}, "recovered": [2, 0]})
 
-    (attendance,) = read_attendance([record], devices=3, rounds=1)
+    (participation,) = read_participation([record], devices=3, rounds=1)
 
-    assert attendance == Attendance(recovered=frozenset({0, 2}))
+    assert participation == Participation(recovered=frozenset({0, 2}))
 
 
 @pytest.mark.parametrize("key", ["recovered", "participants"])
@@ -68,15 +68,15 @@ def test_is_read_from_the_record_of_a_round() -> None:
     opened.samples, opened.held_out = {0: 40, 2: 50}, {2: 10}
     record = session.record(session.close_round(opened))
 
-    (attendance,) = read_attendance([json.dumps(record.to_json())], devices=5, rounds=1)
+    (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)
 
-    assert attendance == Attendance(
+    assert participation == Participation(
         frozenset({0, 1, 2, 4}), {3: "malformed"}, frozenset({2}), {0: 40, 2: 50}, {2: 10}
     )
 
 
 def test_ignores_rounds_beyond_those_of_the_experiment() -> None:
-    assert len(read_attendance([line(0), "not read any more"], devices=3, rounds=1)) == 1
+    assert len(read_participation([line(0), "not read any more"], devices=3, rounds=1)) == 1
 
 
 def test_suggests_how_to_repeat_an_unfinished_run() -> None:
