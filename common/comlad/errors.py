@@ -1,21 +1,51 @@
-"""The errors that comlad raises, by whose fault they are."""
+"""The exceptions that comlad raises, grouped by who caused them.
+
+The message of an error is for people and may change. Programs and tests use its `code` and `key`.
+"""
 
 import traceback
 from enum import IntEnum
+from typing import Literal
 
 __all__ = [
     "AttackError",
     "ComladError",
     "ConfigError",
+    "ErrorCode",
     "MessageError",
     "RoundError",
     "Status",
     "describe_exception",
 ]
 
+ErrorCode = Literal[
+    # Settings, options and files.
+    "invalid-value",  # out of range, or malformed
+    "wrong-type",
+    "missing",  # a required key, option or column is absent
+    "unknown-name",
+    "renamed",  # an old name, or the name that another library uses
+    "conflict",  # two valid settings cannot be combined
+    "unreadable",  # a file does not exist or cannot be parsed
+    "unwritable",
+    "exists",  # continuing would overwrite a result
+    "mismatch",  # two things that must agree differ, such as a checkpoint and the experiment
+    "not-installed",  # an optional package or program is required
+    "unavailable",  # an address, a permission or a resource of this machine
+    # Messages from a peer.
+    "wrong-size",
+    "not-finite",
+    "unexpected",  # well-formed, but not allowed from this peer or at this point
+    # Runs.
+    "too-few-replies",
+    "diverged",
+    "stopped",
+    "failed",
+]
+
 
 class Status(IntEnum):
-    """Why a message was rejected, as a gRPC status code."""
+    """The gRPC status code with which a message is rejected."""
 
     INVALID_ARGUMENT = 3
     NOT_FOUND = 5
@@ -30,28 +60,49 @@ class Status(IntEnum):
 
 
 class ComladError(Exception):
-    """The base class."""
+    """The base class of comlad's exceptions.
+
+    Args:
+        message: The problem and, if possible, the fix.
+        key: The setting ("coding.load"), option ("--listen") or message field that caused the
+            error; empty if no single one did.
+        code: The kind of problem (default: that of the exception class).
+    """
+
+    code: ErrorCode = "failed"
+
+    def __init__(self, message: str, *, key: str = "", code: ErrorCode | None = None) -> None:
+        super().__init__(message)
+        self.key = key
+        if code is not None:
+            self.code = code
 
 
 class ConfigError(ComladError):
-    """An experiment or option that cannot work; the message says what would be right."""
+    """An experiment, option or input file that cannot be used."""
+
+    code: ErrorCode = "invalid-value"
 
 
 class MessageError(ComladError):
-    """A message from another process that is rejected.
+    """A message from another process that is rejected; the sender receives `status`."""
 
-    Args:
-        reason: What was found and what would have been right.
-        status: The status code that the sender gets.
-    """
+    code: ErrorCode = "invalid-value"
 
-    def __init__(self, reason: str, status: Status = Status.INVALID_ARGUMENT) -> None:
-        super().__init__(reason)
+    def __init__(
+        self,
+        message: str,
+        status: Status = Status.INVALID_ARGUMENT,
+        *,
+        key: str = "",
+        code: ErrorCode | None = None,
+    ) -> None:
+        super().__init__(message, key=key, code=code)
         self.status = status
 
 
 class RoundError(ComladError):
-    """A round that cannot be closed, for instance because the model is no longer finite."""
+    """A run that ends before its last round, for example because the model diverged."""
 
 
 class AttackError(ComladError):
@@ -62,7 +113,7 @@ class AttackError(ComladError):
 
 
 def describe_exception(error: Exception) -> str:
-    """An unexpected exception in one line: its type, its message and where it was raised."""
+    """Describe an unexpected exception in one line: its type, message and source location."""
     text = " ".join(f"{type(error).__name__}: {error}".split())
     frames = traceback.extract_tb(error.__traceback__)
     return f"{text} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else text

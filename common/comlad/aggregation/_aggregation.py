@@ -99,6 +99,29 @@ class Aggregation:
             n, f = part.output_counts(n, f)
         self.rule.check(n, f)
 
+    def shortfall(self, n: int, f: int) -> str | None:
+        """The reason why n vectors, f of them Byzantine, are too few; None if they suffice."""
+        try:
+            self.check(n, f)
+        except ConfigError as error:
+            return str(error)
+        return None
+
+    def sample_shortfall(self, total: int, byzantine: int) -> str | None:
+        """The same for weighted vectors of total weight W, of which F may be Byzantine."""
+        try:
+            self.check_samples(total, byzantine)
+        except ConfigError as error:
+            return str(error)
+        return None
+
+    def shortfall_of(self, vectors: NDArray[np.floating], context: Context) -> str | None:
+        """The reason why the finite rows of a matrix are too few; None if they suffice."""
+        vectors, context = _without_infinite(vectors, context)
+        if context.weights is not None:
+            return self.sample_shortfall(context.count(vectors), context.f)
+        return self.shortfall(len(vectors), context.f)
+
     def check_run(self, devices: int, f: int) -> None:
         """Raise ConfigError unless it works for a run of devices 0, 1, …, f of them Byzantine.
 

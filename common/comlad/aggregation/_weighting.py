@@ -15,6 +15,7 @@ from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._copies import Weights
 from comlad.aggregation._mean import Mean
 from comlad.config import invalid, require
+from comlad.errors import ConfigError
 
 SAMPLE_COUNT = "a whole number from 1 to 2^53"
 
@@ -106,6 +107,14 @@ class Weighting:
             advice += f"; if a number is false, {_REMEDY}"
         found = f"{who} {self._percent(byzantine)} of the samples"
         raise invalid(key, count, f"{found}, and no weighted rule survives that: {advice}")
+
+    def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
+        """The reason why half of the weight may be Byzantine; None if less may be."""
+        try:
+            self.check(aggregation, key)
+        except ConfigError as error:
+            return str(error)
+        return None
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
         """The devices with more than F; if F plays no part, one with half of the weight."""

@@ -15,10 +15,12 @@ from comlad.compression._protocol import (
     Preserved,
     Sparsifier,
     SupportsMask,
+    compress_all,
     mask_for,
     mask_scope,
     matches_its_bytes,
     preserved_structure,
+    read_all,
 )
 from comlad.compression._qsgd import Qsgd
 from comlad.compression._random_sparsification import RandomSparsification
@@ -56,6 +58,7 @@ __all__ = [
     "ValueType",
     "chain_compressors",
     "chain_stages",
+    "compress_all",
     "decode_indices",
     "encode_indices",
     "keep_for_bits",
@@ -64,6 +67,7 @@ __all__ = [
     "matches_its_bytes",
     "max_index_bytes",
     "preserved_structure",
+    "read_all",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

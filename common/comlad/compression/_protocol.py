@@ -1,6 +1,6 @@
 """Interface of compressors, and optional interfaces: error bounds, masks, sparsifiers."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
@@ -149,6 +149,33 @@ class PreservesStructure(Protocol):
     @property
     def preserves(self) -> Preserved:
         """What C preserves in a round, see `Preserved`."""
+
+
+def compress_all(
+    compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
+) -> list[Payload]:
+    """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
+    return list(map(compressor.compress, vectors, draws))
+
+
+def read_all(
+    compressor: Compressor,
+    messages: Sequence[tuple[Buffer, bytes]],
+    dimension: int,
+    masks: Sequence[Indices | None],
+) -> list[Payload]:
+    """Decode and check the value bytes and index bytes of several devices.
+
+    Raises:
+        MessageError: At least one message is malformed. Read them one at a time to find which.
+    """
+    payloads = [
+        compressor.read(values, indices, dimension, mask)
+        for (values, indices), mask in zip(messages, masks, strict=True)
+    ]
+    for payload in payloads:
+        payload.check(dimension)
+    return payloads
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:

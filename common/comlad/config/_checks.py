@@ -1,9 +1,10 @@
-"""Raise ConfigErrors that name the key, its value and the requirement."""
+"""Build ConfigErrors that state the problem and the fix, and carry a key and a code."""
 
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 
 # The end of an error message.
 NEEDS_PYTORCH = (
@@ -12,41 +13,77 @@ NEEDS_PYTORCH = (
 )
 
 
-def invalid(key: str, value: object, requirement: str) -> ConfigError:
-    """The error for a key with an invalid value."""
-    return ConfigError(f"{key} = {value!r}: {requirement}")
+def invalid(
+    key: str, value: object, requirement: str, hint: str = "", *, code: ErrorCode = "invalid-value"
+) -> ConfigError:
+    """The error for an invalid value: "[coding] load must be at least 1, but is 0; HINT".
+
+    Args:
+        key: The setting as users write it: "load", "[coding] load" or "--listen".
+        value: The value that was found.
+        requirement: A short predicate that starts with "must".
+        hint: The reason or the fix, if the requirement does not make it obvious.
+        code: The error code.
+    """
+    message = f"{key} {requirement}, but is {_as_written(value)}"
+    return ConfigError(f"{message}; {hint}" if hint else message, key=_dotted(key), code=code)
 
 
-def require(condition: bool, key: str, value: object, requirement: str) -> None:
-    """Raise `invalid(key, value, requirement)` unless the condition holds."""
+def require(
+    condition: bool,
+    key: str,
+    value: object,
+    requirement: str,
+    hint: str = "",
+    *,
+    code: ErrorCode = "invalid-value",
+) -> None:
+    """Raise the error of `invalid` unless the condition holds."""
     if not condition:
-        raise invalid(key, value, requirement)
+        raise invalid(key, value, requirement, hint, code=code)
 
 
 def unknown(what: str, name: str, known: Iterable[str]) -> ConfigError:
-    """The error for an unknown name; suggests the most similar known one."""
-    names = sorted(known)
-    if not names:
-        return ConfigError(f"unknown {what} {name!r}: there are none")
+    """The error for an unknown key or kind; it suggests the most similar known name."""
     from difflib import get_close_matches  # only an error needs its memory
 
+    names, key = sorted(known), name if what == "key" else "kind"
     near = get_close_matches(name, names, n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""
-    return ConfigError(f"unknown {what} {name!r}: {hint}one of {', '.join(names)}")
+    choices = f"choose from {', '.join(names)}" if names else "there are none"
+    return ConfigError(f"unknown {what} {name!r}: {hint}{choices}", key=key, code="unknown-name")
 
 
 def unreadable(file: object, error: Exception) -> ConfigError:
     """The error for a file or directory that cannot be read."""
     if isinstance(error, FileNotFoundError):
-        return ConfigError(f"{file}: does not exist")
+        return ConfigError(f"{file} does not exist", code="unreadable")
     reason = error.strerror if isinstance(error, OSError) else error
-    return ConfigError(f"{file}: cannot be read ({reason})")
+    return ConfigError(f"{file} cannot be read ({reason})", code="unreadable")
 
 
 @contextmanager
 def error_context(place: str) -> Iterator[None]:
-    """Prefix the message of every ConfigError raised inside with a place, such as "[coding]"."""
+    """Prefix the message of every ConfigError raised inside with a place, such as "[coding]".
+
+    A place that names a table, a key or an option also becomes a prefix of the error's key.
+    """
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(f"{place} {error}") from error
+        outer, key = _dotted(place), error.key
+        if outer and not key.startswith("--") and key.partition(".")[0] != outer:
+            key = f"{outer}.{key}" if key else outer
+        raise ConfigError(f"{place} {error}", key=key, code=error.code) from error
+
+
+def _dotted(place: str) -> str:
+    """The key "coding.load" for "[coding] load"; empty if the place is not a key or an option."""
+    found = re.fullmatch(r"(?:\[+([\w.]+)\]+ ?)?([\w.-]*)", place)
+    return ".".join(filter(None, found.groups())) if found else ""
+
+
+def _as_written(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return repr(list(value) if isinstance(value, tuple) else value)

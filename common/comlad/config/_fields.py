@@ -58,7 +58,8 @@ def read_fields(cls: type[T], table: Mapping[str, object], also: Collection[str]
             raise unknown("key", key, [*schema, *also])
     for key, field in schema.items():
         if key not in table and field.default is MISSING and field.default_factory is MISSING:
-            raise ConfigError(f"{key} is missing: give {_describe(hints[key])}")
+            message = f"{key} is missing; set it to {_describe(hints[key])}"
+            raise ConfigError(message, key=key, code="missing")
     return cls(**{key: _convert(key, value, hints[key]) for key, value in table.items()})
 
 
@@ -100,7 +101,7 @@ def _convert(key: str, value: object, hint: Any) -> Any:
             return hint.from_table(value)
     elif (hint is bool or not isinstance(value, bool)) and isinstance(value, hint):
         return value
-    raise invalid(key, value, f"must be {_describe(hint)}")
+    raise invalid(key, value, f"must be {_describe(hint)}", code="wrong-type")
 
 
 def _is_nested(hint: Any) -> bool:
