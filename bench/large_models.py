@@ -135,7 +135,7 @@ def _experiment(devices: int, dimension: int) -> _Tables:
 
 
 def _two_bits(sparsifier: _Tables | None) -> _Tables:
-    quantizer = {"kind": "chunk-quantization", "values": 2}
+    quantizer = {"kind": "chunk-quantization", "bits": 2}
     return {
         "rounds": 17,  # devices check their copy of the model in one of 16
         "compressor": quantizer if sparsifier is None else [sparsifier, quantizer],

@@ -39,15 +39,15 @@ _TOP, _QSGD = {"kind": "top-k", "keep": 0.1}, {"kind": "qsgd", "levels": 255}
 _RANDOM = {"kind": "random-sparsification", "keep": 0.6}
 COMPRESSOR_TABLES: list[Any] = [
     *({"kind": kind} for kind in ("identity", "natural", "terngrad", "scaled-sign")),
-    *({"kind": "chunk-quantization", "values": bits, "chunk": 8} for bits in (1, 2, 8)),
+    *({"kind": "chunk-quantization", "bits": bits, "chunk": 8} for bits in (1, 2, 8)),
     {"kind": "top-k", "keep": 0.3, "chunk": 8},
     {"kind": "round-robin", "keep": 0.3},
     {"kind": "stochastic-quantization"},
     _QSGD,
-    _TOP | {"values": "float64"},
-    _TOP | {"values": "float16"},
-    _RANDOM | {"index": "common", "values": "float64"},
-    _RANDOM | {"values": "bfloat16"},
+    _TOP | {"dtype": "float64"},
+    _TOP | {"dtype": "float16"},
+    _RANDOM | {"index": "common", "dtype": "float64"},
+    _RANDOM | {"dtype": "bfloat16"},
     [_TOP, _QSGD],
 ]
 _BASE = {

@@ -43,12 +43,12 @@ DEVICES, KEEP = 5, 12
 SHORT, LONG = 40, 5000  # Q
 STREAMS: tuple[tuple[int, ...], ...] = ((2,), (4, 0, 3))
 FORMATS: dict[str, dict[str, Any]] = {
-    **{name: {"kind": "identity", "values": name} for name in get_args(ValueType)},
+    **{name: {"kind": "identity", "dtype": name} for name in get_args(ValueType)},
     **{kind: {"kind": kind} for kind in ("natural", "scaled-sign", "terngrad")},
     "chunks": {"kind": "chunk-quantization", "chunk": 8},
     "two levels": {"kind": "stochastic-quantization"},
     "qsgd": {"kind": "qsgd", "levels": 5},
-    "natural float64": {"kind": "natural", "values": "float64"},
+    "natural float64": {"kind": "natural", "dtype": "float64"},
 }
 INDICES = ("auto", "seeded", "common")
 DOWNLINKS = (

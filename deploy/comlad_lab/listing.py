@@ -231,7 +231,7 @@ def _error_table(registry: Registry[Any]) -> str:
         numbers = (
             compressor.delta(dimension),
             compressor.alpha(dimension),
-            compressor.bits(dimension),
+            compressor.payload_bits(dimension),
         )
         cells = ["–" if number is None else f"{number:.4g}" for number in numbers]
         lines.append(f"| {kind} | " + " | ".join(cells) + " |")

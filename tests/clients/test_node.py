@@ -26,8 +26,8 @@ RUN: dict[str, Any] = {
     "devices": {"count": 5, "deadline_s": PATIENCE_S},
     "coding": {"kind": "cyclic", "load": 3},
 }
-TOP = {"kind": "top-k", "keep": 3, "values": "float64"}
-MASKED: dict[str, Any] = {"kind": "random-sparsification", "keep": 0.7, "values": "float64"}
+TOP = {"kind": "top-k", "keep": 3, "dtype": "float64"}
+MASKED: dict[str, Any] = {"kind": "random-sparsification", "keep": 0.7, "dtype": "float64"}
 LINEAR: dict[str, Any] = RUN | {
     "problem": {"kind": "linear-regression", "dimension": 20},
     "step": {"learning_rate": 1e-5},
@@ -87,7 +87,7 @@ def test_leads_to_the_same_model(program: Path, tmp_path: Path, experiment: dict
 
 
 def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None:
-    experiment = LINEAR | {"estimator": {"kind": "ef21"}, "compressor": TOP | {"values": "float16"}}
+    experiment = LINEAR | {"estimator": {"kind": "ef21"}, "compressor": TOP | {"dtype": "float16"}}
 
     with serving(experiment, tmp_path) as server:
         command = ["node", str(program), server.address, "4,3", str(PROTO)]

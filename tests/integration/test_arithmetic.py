@@ -93,7 +93,7 @@ def test_rules_and_states_are_not_disturbed(run: Run, changes: dict[str, Any]) -
     [
         (REPETITION | NO_ATTACK, (), 0),
         (REPETITION, (0,), 1e-14),
-        (REPETITION | {"compressor": {"kind": "identity", "values": "float32"}}, (0,), 1e-7),
+        (REPETITION | {"compressor": {"kind": "identity", "dtype": "float32"}}, (0,), 1e-7),
         (CYCLIC, (0,), 1e-14),
         pytest.param(CYCLIC | NETWORK, (0,), 1e-3, marks=pytest.mark.torch),
     ],

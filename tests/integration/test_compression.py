@@ -14,7 +14,7 @@ from comlad_device._client import Client
 
 pytestmark = pytest.mark.integration
 
-MASKED = {"kind": "random-sparsification", "keep": 20, "index": "seeded", "values": "float16"}
+MASKED = {"kind": "random-sparsification", "keep": 20, "index": "seeded", "dtype": "float16"}
 RUNS: dict[str, tuple[Any, dict[str, Any]]] = {
     "dense": ({"kind": "qsgd", "levels": 7}, {"model": "float32"}),
     "sparse": ([{"kind": "top-k", "keep": 5}, {"kind": "terngrad"}], {"delta": True}),

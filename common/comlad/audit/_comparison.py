@@ -85,8 +85,8 @@ def could_give(
         if first.scaled:
             kept *= len(vector) / len(sent.indices)
     if not others:
-        return _has_values(Identity(first.values), kept, sent, draws_of_values, rounding)
-    kept = kept.astype(first.values).astype(np.float64)
+        return _has_values(Identity(first.dtype), kept, sent, draws_of_values, rounding)
+    kept = kept.astype(first.dtype).astype(np.float64)
     kept += _OUTWARD * rounding * np.abs(kept)
     return _has_values(others[0], kept, sent, draws_of_values, rounding)
 
@@ -154,12 +154,12 @@ def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bo
         return False
     magnitudes, chunks = _magnitudes(ends), np.arange(count) // stage.chunk
     low, *steps = stage.scales(sent.value_bytes, count).T[:, chunks].astype(np.float64)
-    if stage.values <= 2:
+    if stage.bits <= 2:
         is_large, limits = levels > low, np.sqrt(_group_means(magnitudes**2, chunks))
         is_divided = np.where(is_large, magnitudes[1] >= limits[0], magnitudes[0] <= limits[1])
         means = cut * _group_means(magnitudes, 2 * chunks + is_large)
-        return (stage.values == 1 or bool(is_divided.all())) and _within(levels, means)
-    step, top, starts = steps[0], 2 ** (stage.values - 1) - 1, np.arange(0, count, stage.chunk)
+        return (stage.bits == 1 or bool(is_divided.all())) and _within(levels, means)
+    step, top, starts = steps[0], 2 ** (stage.bits - 1) - 1, np.arange(0, count, stage.chunk)
     smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunks]
     largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunks]
     multiples = np.rint((magnitudes - low) / np.where(step > 0, step, 1)).clip(0, top)

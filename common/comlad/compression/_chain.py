@@ -118,10 +118,10 @@ class Chain:
         alpha2 = self.second.alpha(self.first.kept_count(dimension))
         return None if alpha1 is None or alpha2 is None else alpha1 * alpha2
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         count = self.first.kept_count(dimension)
         if isinstance(self.second, HasErrorBounds):
-            values = self.second.bits(count)
+            values = self.second.payload_bits(count)
         else:
             values = 8 * self.second.max_bytes(count)
         return self.first.index_bits(dimension) + values
@@ -145,9 +145,9 @@ def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
     if isinstance(second, Sparsifier):
         requirement = "must compress what stage 1 keeps, as qsgd does; not a second sparsifier"
         raise invalid("[[compressor]] stage 2 kind", _kind_of(second), requirement)
-    if isinstance(first, BaseSparsifier) and first.values in TWO_BYTE_TYPES:
+    if isinstance(first, BaseSparsifier) and first.dtype in TWO_BYTE_TYPES:
         requirement = "must be float64 or float32, since stage 2 determines the sent values"
-        raise invalid("[[compressor]] stage 1 values", first.values, requirement)
+        raise invalid("[[compressor]] stage 1 dtype", first.dtype, requirement)
     return Chain(first, second)
 
 
@@ -174,7 +174,7 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     first, *second = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
         raise invalid("kind", _kind_of(first), "must be a sparsifier, such as turns or top-k")
-    values, length = second[0] if second else Identity(first.values), 10**7
+    values, length = second[0] if second else Identity(first.dtype), 10**7
 
     def size(count: int) -> float:
         indices = mean_index_bits(length, count) if mask_scope(compressor) == "none" else 0

@@ -26,7 +26,7 @@ _INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger code
 class ChunkQuantization:
     """Quantization to 1, 2, 4 or 8 bits by chunks, without random draws (as in arXiv 2508.15706).
 
-    A value becomes ±(a + j s), with j from 0 to J = 2^(`values` − 1) − 1. Each chunk of c values
+    A value becomes ±(a + j s), with j from 0 to J = 2^(`bits` − 1) − 1. Each chunk of c values
     has its own a and s:
 
     - 1 bit: a is the mean magnitude, as in scaled-sign;
@@ -41,15 +41,15 @@ class ChunkQuantization:
     for chunks whose largest magnitude is from 1e-33 to 1e33.
 
     Args:
-        values: The bits of a value: 1, 2, 4 or 8.
-        chunk: c, a multiple of 8 up to 65 536. Its scales take 32 bits, or 16 with `values` = 1.
+        bits: The bits of a value: 1, 2, 4 or 8.
+        chunk: c, a multiple of 8 up to 65 536. Its scales take 32 bits, or 16 with `bits` = 1.
     """
 
-    values: int = 2
+    bits: int = 2
     chunk: int = 256
 
     def __post_init__(self) -> None:
-        require(self.values in (1, 2, 4, 8), "values", self.values, "must be 1, 2, 4 or 8 bits")
+        require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8 bits")
         is_valid = 0 < self.chunk <= _BLOCK and self.chunk % 8 == 0
         require(is_valid, "chunk", self.chunk, f"must be a multiple of 8, from 8 to {_BLOCK}")
 
@@ -66,12 +66,12 @@ class ChunkQuantization:
         for chunks, scales, packed in self._blocks(vector, data):
             floats = chunks.astype(np.float32, copy=False)
             codes = (floats < 0).view(np.uint8)
-            if self.values == 1:
+            if self.bits == 1:
                 _write_scale(np.einsum("ij->i", np.abs(floats)) / floats.shape[1], scales[:, 0])
             else:
                 codes *= np.uint8(self._top + 1)
                 codes |= self._levels(np.abs(floats), scales)
-            packed[:] = _pack(codes.reshape(-1), self.values)
+            packed[:] = _pack(codes.reshape(-1), self.bits)
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
@@ -82,22 +82,22 @@ class ChunkQuantization:
             scale = _as_floats(largest)[0]
             requirement = "must have no sign" if np.isfinite(scale) else "must be finite"
             raise MessageError(f"{scale} as a scale: {requirement}")
-        if (used := dimension * self.values % 8) and data[-1] >> used:
+        if (used := dimension * self.bits % 8) and data[-1] >> used:
             raise MessageError("unused bits in the last byte: must be 0")
         return Payload(self._decode(data, dimension), values)
 
     def max_bytes(self, dimension: int) -> int:
-        return self._scale_bytes(dimension) + -(-dimension * self.values // 8)
+        return self._scale_bytes(dimension) + -(-dimension * self.bits // 8)
 
     def delta(self, dimension: int) -> float | None:
         return None
 
     def alpha(self, dimension: int) -> float:
         others = min(self.chunk, dimension) - 1
-        return 0.98 / (1 + (others if self.values <= 2 else others / (2 * self._top) ** 2))
+        return 0.98 / (1 + (others if self.bits <= 2 else others / (2 * self._top) ** 2))
 
-    def bits(self, dimension: int) -> float:
-        return 8 * self._scale_bytes(dimension) + dimension * self.values
+    def payload_bits(self, dimension: int) -> float:
+        return 8 * self._scale_bytes(dimension) + dimension * self.bits
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
         """The scales a and s of a valid payload, a row for each chunk; with 1 bit only a."""
@@ -107,10 +107,10 @@ class ChunkQuantization:
     @property
     def _top(self) -> int:
         """J."""
-        return (1 << self.values - 1) - 1
+        return (1 << self.bits - 1) - 1
 
     def _scale_bytes(self, dimension: int) -> int:
-        return -(-dimension // self.chunk) * (2 if self.values == 1 else 4)
+        return -(-dimension // self.chunk) * (2 if self.bits == 1 else 4)
 
     def _blocks(
         self, vector: NDArray[Any], data: _Bytes
@@ -120,12 +120,12 @@ class ChunkQuantization:
         for start, chunks in chunk_rows(vector, self.chunk):
             end = start + chunks.size
             scales = data[self._scale_bytes(start) : self._scale_bytes(end)].view("<u2")
-            packed = codes[start * self.values // 8 : -(-end * self.values // 8)]
+            packed = codes[start * self.bits // 8 : -(-end * self.bits // 8)]
             yield chunks, scales.reshape(len(chunks), -1), packed
 
     def _levels(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
         """Write a and s of each row into `scales`, and return j. Overwrites the magnitudes."""
-        if self.values == 2:
+        if self.bits == 2:
             is_large, low, high = _two_means(magnitudes)
             _write_scale(high - _write_scale(low, scales[:, 0]), scales[:, 1])
             return is_large.view(np.uint8)
@@ -139,11 +139,11 @@ class ChunkQuantization:
     @np.errstate(all="ignore")  # the server rejects values that are not finite
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
         """±a ± j s. Both products are exact, so that a fused multiply-add gives the same bits."""
-        vector, (signs, levels) = recycled(dimension, np.float32), _tables(self.values)
+        vector, (signs, levels) = recycled(dimension, np.float32), _tables(self.bits)
         for chunks, scales, packed in self._blocks(vector, data):
             floats, rows = _as_floats(scales), packed.astype(np.intp)
             np.multiply(_look_up(signs, rows, chunks), floats[:, :1], out=chunks)
-            if self.values > 1:
+            if self.bits > 1:
                 steps = _look_up(levels, rows, chunks)
                 steps *= floats[:, 1:]
                 chunks += steps  # noqa: PLW2901  # in place

@@ -21,42 +21,42 @@ class Identity:
     of float32; its δ holds for vectors without coordinates below 2^-126, except 0.
 
     Args:
-        values: The type in which values are sent: 8 bytes each in "float64", 4 in "float32", 2
+        dtype: The type in which values are sent: 8 bytes each in "float64", 4 in "float32", 2
             in "float16" and "bfloat16" (default: the type of the gradients, which is float64, or
             float32 for a neural network).
     """
 
-    values: ValueType | None = None
+    dtype: ValueType | None = None
 
     def with_type(self, dtype: "np.dtype[Any]") -> "Identity":
         """The compressor that sends values in this type unless it has another."""
-        if self.values is not None:
+        if self.dtype is not None:
             return self
-        return replace(self, values="float32" if dtype == np.float32 else "float64")
+        return replace(self, dtype="float32" if dtype == np.float32 else "float64")
 
     @property
     def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.values or "float64"].preserves
+        return FLOAT_TYPES[self.dtype or "float64"].preserves
 
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        return FLOAT_TYPES[self.values or "float64"].write(vector, draws)
+        return FLOAT_TYPES[self.dtype or "float64"].write(vector, draws)
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        floats = FLOAT_TYPES[self.values or "float64"]
+        floats = FLOAT_TYPES[self.dtype or "float64"]
         require_sizes(values, indices, floats.size(dimension))
         return Payload(floats.read(values), values)
 
     def max_bytes(self, dimension: int) -> int:
-        return FLOAT_TYPES[self.values or "float64"].size(dimension)
+        return FLOAT_TYPES[self.dtype or "float64"].size(dimension)
 
     def delta(self, dimension: int) -> float:
-        return FLOAT_TYPES[self.values or "float64"].delta
+        return FLOAT_TYPES[self.dtype or "float64"].delta
 
     def alpha(self, dimension: int) -> float:
         return 1 - self.delta(dimension)
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return 8.0 * self.max_bytes(dimension)

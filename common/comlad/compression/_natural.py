@@ -29,17 +29,17 @@ class Natural:
     Magnitudes above the largest power become infinite, and the server rejects the vector.
 
     Args:
-        values: Float type that sets the range of the powers: "float32", 2^−126 to 2^127 in 9
+        dtype: Float type that sets the range of the powers: "float32", 2^−126 to 2^127 in 9
             bits a coordinate, or "float64", 2^−1022 to 2^1023 in 12 bits.
     """
 
-    values: Literal["float32", "float64"] = "float32"
+    dtype: Literal["float32", "float64"] = "float32"
 
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        _, smallest, largest = _FORMATS[self.values]
+        _, smallest, largest = _FORMATS[self.dtype]
         magnitudes = np.abs(vector.astype(np.float64, copy=False))
         too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
         magnitudes[too_large] = 0
@@ -50,16 +50,16 @@ class Natural:
         small = magnitudes < 2.0**smallest
         powers[small] = (uniforms[small] < np.ldexp(magnitudes[small], -smallest)) * 2.0**smallest
         powers[too_large] = np.inf
-        values = (np.copysign(powers, vector) + 0.0).astype(self.values)  # −0 becomes 0
+        values = (np.copysign(powers, vector) + 0.0).astype(self.dtype)  # −0 becomes 0
         codes = values.view(f"u{values.itemsize}") >> 8 * values.itemsize - self._width
         return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         require_sizes(values, indices, self.max_bytes(dimension))
-        codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.values).itemsize
+        codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
         floats = codes.astype(f"u{size}") << 8 * size - self._width
-        return Payload(floats.view(self.values), values)
+        return Payload(floats.view(self.dtype), values)
 
     def max_bytes(self, dimension: int) -> int:
         return -(-dimension * self._width // 8)
@@ -70,9 +70,9 @@ class Natural:
     def alpha(self, dimension: int) -> float | None:
         return alpha_from_delta(self.delta(dimension))
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return dimension * self._width
 
     @property
     def _width(self) -> int:
-        return _FORMATS[self.values][0]
+        return _FORMATS[self.dtype][0]

@@ -89,7 +89,7 @@ class HasErrorBounds(Protocol):
     def alpha(self, dimension: int) -> float | None:
         """α > 0 of E‖C(g) − g‖² ≤ (1 − α)‖g‖²; None if none is known."""
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         """Size of C(g) in bits: values as they are sent, indices at their entropy."""
 
 

@@ -95,7 +95,7 @@ class Qsgd:
     def alpha(self, dimension: int) -> float | None:
         return alpha_from_delta(self.delta(dimension))
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return 64 + dimension * self._width
 
     @property

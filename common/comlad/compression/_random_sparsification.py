@@ -38,7 +38,7 @@ class RandomSparsification(BaseSparsifier):
         index: How the server learns the indices. "auto": the device draws them, and sends them in
             a Rice code. Chosen by the server: "seeded", for each device; "common", the same for
             all devices of a round.
-        values: The type in which values are sent; "float16" and "bfloat16" as in identity.
+        dtype: The type in which values are sent; "float16" and "bfloat16" as in identity.
         parts: Number of parts of equal length into which the vector is divided. The same
             Q̂/parts coordinates are kept in each, for instance in the real and the imaginary
             part of a coded vector. More than 1 needs index = "common".
@@ -47,7 +47,7 @@ class RandomSparsification(BaseSparsifier):
 
     keep: int | float
     index: Literal["auto", "seeded", "common"] = "auto"
-    values: ValueType = "float32"
+    dtype: ValueType = "float32"
     parts: int = 1
     scaled: bool = True
 
@@ -63,7 +63,7 @@ class RandomSparsification(BaseSparsifier):
 
     @property
     def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.values].preserves if self.index == "common" else "nothing"
+        return FLOAT_TYPES[self.dtype].preserves if self.index == "common" else "nothing"
 
     def kept_count(self, dimension: int) -> int:
         if isinstance(self.keep, int):
@@ -98,9 +98,9 @@ class RandomSparsification(BaseSparsifier):
     def delta(self, dimension: int) -> float | None:
         if not self.scaled:
             return None
-        return dimension / self.kept_count(dimension) * (1 + FLOAT_TYPES[self.values].delta) - 1
+        return dimension / self.kept_count(dimension) * (1 + FLOAT_TYPES[self.dtype].delta) - 1
 
     def alpha(self, dimension: int) -> float | None:
         if not self.scaled:
-            return self.kept_count(dimension) / dimension * (1 - FLOAT_TYPES[self.values].delta)
+            return self.kept_count(dimension) / dimension * (1 - FLOAT_TYPES[self.dtype].delta)
         return alpha_from_delta(self.delta(dimension))

@@ -32,11 +32,11 @@ class RoundRobin(BaseSparsifier):
 
     Args:
         keep: k, the number of coordinates kept, or a fraction of Q.
-        values: The type in which values are sent; "float16" and "bfloat16" as in identity.
+        dtype: The type in which values are sent; "float16" and "bfloat16" as in identity.
     """
 
     keep: int | float
-    values: ValueType = "float32"
+    dtype: ValueType = "float32"
 
     parts: ClassVar[int] = 1
 
@@ -49,7 +49,7 @@ class RoundRobin(BaseSparsifier):
 
     @property
     def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.values].preserves
+        return FLOAT_TYPES[self.dtype].preserves
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The key of a round's mask, in a run with this seed."""
@@ -75,7 +75,7 @@ class RoundRobin(BaseSparsifier):
         return None
 
     def alpha(self, dimension: int) -> float:
-        return (1 - FLOAT_TYPES[self.values].delta) / -(-dimension // self.kept_count(dimension))
+        return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
 
 
 @lru_cache(maxsize=1)  # a mask serves all replies to a round, and then the change of the model

@@ -61,5 +61,5 @@ class ScaledSign:
     def alpha(self, dimension: int) -> float:
         return 1 / dimension
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return 64 + dimension

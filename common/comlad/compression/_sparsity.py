@@ -20,7 +20,7 @@ class BaseSparsifier:
     __slots__ = ()
 
     keep: int | float
-    values: ValueType
+    dtype: ValueType
 
     @property
     def mask_scope(self) -> MaskScope:
@@ -37,12 +37,12 @@ class BaseSparsifier:
         self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
     ) -> Payload:
         """The payload of a vector that has these values at these indices."""
-        rounded = FLOAT_TYPES[self.values].write(values, draws)
+        rounded = FLOAT_TYPES[self.dtype].write(values, draws)
         code = encode_indices(indices, dimension) if self.mask_scope == "none" else b""
         return Payload(rounded.values, rounded.value_bytes, indices, code)
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        count, floats = self.kept_count(dimension), FLOAT_TYPES[self.values]
+        count, floats = self.kept_count(dimension), FLOAT_TYPES[self.dtype]
         require_sizes(values, b"", floats.size(count))
         kept = self.read_indices(indices, dimension, mask)
         return Payload(floats.read(values), values, kept, indices)
@@ -57,15 +57,15 @@ class BaseSparsifier:
         return mask
 
     def max_bytes(self, dimension: int) -> int:
-        values = FLOAT_TYPES[self.values].size(self.kept_count(dimension))
+        values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
         return values + self.max_index_bytes(dimension)
 
     def max_index_bytes(self, dimension: int) -> int:
         is_sent = self.mask_scope == "none"
         return max_index_bytes(dimension, self.kept_count(dimension)) if is_sent else 0
 
-    def bits(self, dimension: int) -> float:
-        values = FLOAT_TYPES[self.values].size(self.kept_count(dimension))
+    def payload_bits(self, dimension: int) -> float:
+        values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
         return self.index_bits(dimension) + 8 * values
 
     def index_bits(self, dimension: int) -> float:

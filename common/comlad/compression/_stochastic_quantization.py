@@ -94,5 +94,5 @@ class StochasticQuantization:
     def alpha(self, dimension: int) -> float | None:
         return alpha_from_delta(self.delta(dimension))
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return 2 * 64 + dimension

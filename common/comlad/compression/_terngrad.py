@@ -64,5 +64,5 @@ class TernGrad:
     def alpha(self, dimension: int) -> float | None:
         return alpha_from_delta(self.delta(dimension))
 
-    def bits(self, dimension: int) -> float:
+    def payload_bits(self, dimension: int) -> float:
         return 8.0 * self.max_bytes(dimension)

@@ -33,12 +33,12 @@ class TopK(BaseSparsifier):
 
     Args:
         keep: k, the number of coordinates kept, or a fraction of Q.
-        values: The type in which values are sent; "float16" and "bfloat16" as in identity.
+        dtype: The type in which values are sent; "float16" and "bfloat16" as in identity.
         chunk: The length of a chunk (default: the whole vector).
     """
 
     keep: int | float
-    values: ValueType = "float32"
+    dtype: ValueType = "float32"
     chunk: int | None = None
 
     def __post_init__(self) -> None:
@@ -47,7 +47,7 @@ class TopK(BaseSparsifier):
 
     @property
     def preserves(self) -> Preserved:
-        return "nothing" if self.values in TWO_BYTE_TYPES else "equality"
+        return "nothing" if self.dtype in TWO_BYTE_TYPES else "equality"
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
@@ -84,7 +84,7 @@ class TopK(BaseSparsifier):
 
     def alpha(self, dimension: int) -> float:
         bounds, counts = self._chunks(dimension)
-        return float((counts / np.diff(bounds)).min()) * (1 - FLOAT_TYPES[self.values].delta)
+        return float((counts / np.diff(bounds)).min()) * (1 - FLOAT_TYPES[self.dtype].delta)
 
     def _chunks(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
         """The first index of each chunk followed by Q, and the number that each chunk keeps."""

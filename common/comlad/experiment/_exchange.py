@@ -130,13 +130,13 @@ def _recipe(coordinates: str, keys: Table) -> Table:
     """The tables [estimator], [compressor] and [step]."""
     values = keys["values"]
     floats = "bfloat16" if values == 16 else "float32"
-    quantizer = {"kind": "chunk-quantization", "values": values}
+    quantizer = {"kind": "chunk-quantization", "bits": values}
     if coordinates == "all" and values < 16:
         return {"estimator": {"kind": "own-model"}, "compressor": quantizer, "step": _DILOCO_STEP}
     if coordinates == "all":
         return {
             "estimator": {"kind": "diloco"},
-            "compressor": {"values": floats},
+            "compressor": {"dtype": floats},
             "step": _DILOCO_STEP,
         }
     require(
@@ -145,7 +145,7 @@ def _recipe(coordinates: str, keys: Table) -> Table:
         keys["bits"],
         f"must be above 0 and at most values, {values}",
     )
-    sparsifier = {"kind": coordinates, "keep": 1.0, "values": floats}
+    sparsifier = {"kind": coordinates, "keep": 1.0, "dtype": floats}
     if coordinates == "top-k":
         sparsifier["chunk"], quantizer["chunk"] = keys["chunk"], _TOP_K_VALUES_PER_SCALE
     stages = [sparsifier, quantizer] if values < 16 else [sparsifier]

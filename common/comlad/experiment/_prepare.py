@@ -224,7 +224,7 @@ class Prepared:
     @cached_property
     def rounding(self) -> float:
         """The `rounding_bound` of received vectors, which may be rounded again to be sent."""
-        sent = np.finfo(uncompressed(self.experiment.compressor).values or self.dtype)
+        sent = np.finfo(uncompressed(self.experiment.compressor).dtype or self.dtype)
         return rounding_bound(self.objective, self.batch) + float(sent.eps)
 
     @cached_property
@@ -301,7 +301,7 @@ class Prepared:
 
 def uncompressed(compressor: Compressor) -> Identity:
     """`Identity` with the float type that the compressor uses."""
-    double = any(getattr(stage, "values", None) == "float64" for stage in chain_stages(compressor))
+    double = any(getattr(stage, "dtype", None) == "float64" for stage in chain_stages(compressor))
     return Identity("float64" if double else "float32")
 
 

@@ -299,7 +299,11 @@ def payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
         return ()
     dimension, compressor = prepared.objective.dimension, prepared.experiment.compressor
     sent = 8 * result.bytes["up"]["payload"] / (result.rounds[-1] * result.devices)
-    bound = compressor.bits(prepared.width) if isinstance(compressor, HasErrorBounds) else math.nan
+    bound = (
+        compressor.payload_bits(prepared.width)
+        if isinstance(compressor, HasErrorBounds)
+        else math.nan
+    )
     return sent / dimension, bound / dimension
 
 

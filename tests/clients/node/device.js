@@ -133,7 +133,7 @@ function riceCode(indices, length) {
 }
 
 function compress({ kind, parameters }, vector, key) {
-  const { values: type, keep, scaled } = JSON.parse(parameters);
+  const { dtype: type, keep, scaled } = JSON.parse(parameters);
   const encode = (values) => {
     const array = type === 'float32' ? Float32Array.from(values) : Float64Array.from(values);
     return Buffer.from(array.buffer);

@@ -17,24 +17,24 @@ from comlad.compression import COMPRESSORS, Compressor, HasErrorBounds, chain_co
 Vector = NDArray[np.float64]
 Q, DRAWS = 9, 2000
 
-RAND = {"kind": "random-sparsification", "keep": 3, "values": "float64"}
+RAND = {"kind": "random-sparsification", "keep": 3, "dtype": "float64"}
 UNBIASED: list[list[dict[str, Any]]] = [
     [{"kind": "identity"}],
-    [{"kind": "identity", "values": "float16"}],
-    [{"kind": "identity", "values": "bfloat16"}],
+    [{"kind": "identity", "dtype": "float16"}],
+    [{"kind": "identity", "dtype": "bfloat16"}],
     [{"kind": "natural"}],
-    [{"kind": "natural", "values": "float64"}],
+    [{"kind": "natural", "dtype": "float64"}],
     [{"kind": "qsgd", "levels": 1}],
     [{"kind": "qsgd", "levels": 2}],
     [{"kind": "qsgd", "levels": 5}],
     [RAND],
-    [RAND | {"values": "bfloat16"}],
+    [RAND | {"dtype": "bfloat16"}],
     [{"kind": "stochastic-quantization"}],
     [{"kind": "terngrad"}],
     [RAND, {"kind": "qsgd", "levels": 1}],
     [RAND, {"kind": "stochastic-quantization"}],
     [RAND, {"kind": "terngrad"}],
-    [RAND, {"kind": "identity", "values": "float16"}],
+    [RAND, {"kind": "identity", "dtype": "float16"}],
 ]
 VECTORS: dict[str, Vector] = {
     "normal": fresh_rng(1).normal(0, 100, Q),
@@ -170,9 +170,9 @@ class TestErrorFormula:
         ({"kind": "terngrad"}, 4.5),
         ({"kind": "natural"}, 0.125),
         ({"kind": "identity"}, 0.0),
-        ({"kind": "identity", "values": "float16"}, 2.0**-22),
-        ({"kind": "identity", "values": "bfloat16"}, 2.0**-16),
-        ({"kind": "random-sparsification", "keep": 50, "values": "bfloat16"}, 1 + 2.0**-15),
+        ({"kind": "identity", "dtype": "float16"}, 2.0**-22),
+        ({"kind": "identity", "dtype": "bfloat16"}, 2.0**-16),
+        ({"kind": "random-sparsification", "keep": 50, "dtype": "bfloat16"}, 1 + 2.0**-15),
         ({"kind": "top-k", "keep": 30}, None),
         ({"kind": "scaled-sign"}, None),
         ({"kind": "stochastic-quantization", "range": [-1.0, 1.0]}, None),

@@ -20,7 +20,7 @@ from comlad.compression import (
 )
 from comlad.errors import ConfigError, MessageError
 
-COMMON = RandomSparsification(3, index="common", values="float64")
+COMMON = RandomSparsification(3, index="common", dtype="float64")
 
 
 def refusal(*tables: dict[str, Any]) -> str:
@@ -42,7 +42,7 @@ def test_compresses_the_kept_values() -> None:
 def test_rounds_the_kept_values_to_the_type_of_stage_1(values: Any) -> None:
     vector = np.array([0.1, -0.1, 0.01])
 
-    payload = Chain(TopK(2, values=values), ScaledSign()).compress(vector, draws())
+    payload = Chain(TopK(2, dtype=values), ScaledSign()).compress(vector, draws())
 
     rounded = float(np.dtype(values).type(0.1))  # as a float: a float32 is equal to 0.1 itself
     assert payload.values.tolist() == [rounded, -rounded]
@@ -94,7 +94,7 @@ class TestTheory:
         assert chain.alpha(100) is None
 
     def test_attains_delta_where_both_stages_do(self) -> None:
-        chain, source = Chain(RandomSparsification(4, values="float64"), Qsgd(1)), draws()
+        chain, source = Chain(RandomSparsification(4, dtype="float64"), Qsgd(1)), draws()
         vector = np.array([1.0, -1, 1, -1, 1, 1, -1, -1, 1, -1, 1, -1])
 
         errors = [
@@ -115,7 +115,7 @@ class TestTheory:
     )
     @pytest.mark.parametrize(
         "first",
-        [TopK(6, values="float64"), RandomSparsification(6, values="float64", scaled=False)],
+        [TopK(6, dtype="float64"), RandomSparsification(6, dtype="float64", scaled=False)],
         ids=["top-k", "unscaled"],
     )
     def test_multiplies_alpha_after_an_unscaled_sparsifier(
@@ -142,10 +142,10 @@ class TestTheory:
     def test_adds_the_bits_of_indices_and_values(self) -> None:
         indices = RandomSparsification(30).index_bits(100)
 
-        assert Chain(RandomSparsification(30), Qsgd(3)).bits(100) == pytest.approx(
+        assert Chain(RandomSparsification(30), Qsgd(3)).payload_bits(100) == pytest.approx(
             indices + 64 + 30 * 3
         )
-        assert Chain(COMMON, Qsgd(3)).bits(100) == 64 + 3 * 3
+        assert Chain(COMMON, Qsgd(3)).payload_bits(100) == 64 + 3 * 3
 
 
 class TestRefuses:
@@ -175,7 +175,7 @@ class TestRefuses:
     @pytest.mark.parametrize("values", ["float16", "bfloat16"])
     @pytest.mark.parametrize("kind", ["top-k", "random-sparsification"])
     def test_two_byte_values_in_stage_1(self, kind: str, values: str) -> None:
-        message = refusal({"kind": kind, "keep": 5, "values": values}, {"kind": "terngrad"})
+        message = refusal({"kind": kind, "keep": 5, "dtype": values}, {"kind": "terngrad"})
 
         assert message == (
             f"[[compressor]] stage 1 values = {values!r}: must be float64 or float32, "

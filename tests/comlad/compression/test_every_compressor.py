@@ -35,25 +35,25 @@ Tables = Sequence[dict[str, Any]]
 
 COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "identity"}],
-    [{"kind": "identity", "values": "float32"}],
-    [{"kind": "identity", "values": "float16"}],
-    [{"kind": "identity", "values": "bfloat16"}],
-    [{"kind": "chunk-quantization", "values": 1}],
-    [{"kind": "chunk-quantization", "values": 4, "chunk": 8}],
+    [{"kind": "identity", "dtype": "float32"}],
+    [{"kind": "identity", "dtype": "float16"}],
+    [{"kind": "identity", "dtype": "bfloat16"}],
+    [{"kind": "chunk-quantization", "bits": 1}],
+    [{"kind": "chunk-quantization", "bits": 4, "chunk": 8}],
     [{"kind": "top-k", "keep": 0.3, "chunk": 8}, {"kind": "chunk-quantization"}],
-    [{"kind": "round-robin", "keep": 0.3}, {"kind": "chunk-quantization", "values": 8}],
+    [{"kind": "round-robin", "keep": 0.3}, {"kind": "chunk-quantization", "bits": 8}],
     [{"kind": "natural"}],
-    [{"kind": "natural", "values": "float64"}],
+    [{"kind": "natural", "dtype": "float64"}],
     [{"kind": "qsgd", "levels": 1}],
     [{"kind": "qsgd", "levels": 5}],
     [{"kind": "random-sparsification", "keep": 1}],
     [{"kind": "random-sparsification", "keep": 0.3}],
     [{"kind": "random-sparsification", "keep": 1.0}],
-    [{"kind": "random-sparsification", "keep": 1, "values": "float64"}],
+    [{"kind": "random-sparsification", "keep": 1, "dtype": "float64"}],
     [{"kind": "random-sparsification", "keep": 0.3, "index": "common"}],
-    [{"kind": "random-sparsification", "keep": 1, "index": "common", "values": "float64"}],
-    [{"kind": "random-sparsification", "keep": 0.3, "values": "float16"}],
-    [{"kind": "random-sparsification", "keep": 0.3, "index": "seeded", "values": "bfloat16"}],
+    [{"kind": "random-sparsification", "keep": 1, "index": "common", "dtype": "float64"}],
+    [{"kind": "random-sparsification", "keep": 0.3, "dtype": "float16"}],
+    [{"kind": "random-sparsification", "keep": 0.3, "index": "seeded", "dtype": "bfloat16"}],
     [{"kind": "random-sparsification", "keep": 0.3, "scaled": False}],
     [{"kind": "random-sparsification", "keep": 0.3, "index": "common", "scaled": False}],
     [{"kind": "scaled-sign"}],
@@ -61,13 +61,13 @@ COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "stochastic-quantization", "range": [-100.0, 100.0]}],
     [{"kind": "terngrad"}],
     [{"kind": "top-k", "keep": 0.3}],
-    [{"kind": "top-k", "keep": 1, "values": "float64"}],
-    [{"kind": "top-k", "keep": 0.3, "values": "bfloat16"}],
+    [{"kind": "top-k", "keep": 1, "dtype": "float64"}],
+    [{"kind": "top-k", "keep": 0.3, "dtype": "bfloat16"}],
     [{"kind": "random-sparsification", "keep": 0.3}, {"kind": "terngrad"}],
     [{"kind": "random-sparsification", "keep": 0.5, "index": "common"}, {"kind": "natural"}],
     [{"kind": "top-k", "keep": 0.3}, {"kind": "qsgd", "levels": 4}],
     [{"kind": "top-k", "keep": 0.3}, {"kind": "scaled-sign"}],
-    [{"kind": "top-k", "keep": 0.3}, {"kind": "identity", "values": "float16"}],
+    [{"kind": "top-k", "keep": 0.3}, {"kind": "identity", "dtype": "float16"}],
 ]
 Q, KEY = 12, bytes(range(16))
 LENGTHS = (1, 2, 3, Q, 127, 128, 129, 1000, 16_385)
@@ -121,7 +121,7 @@ class TestEveryCompressor:
 
             values, indices = len(payload.value_bytes), len(payload.index_bytes)
             entropy = first.index_bits(length) if isinstance(first, Sparsifier) else 0
-            assert values == ceil(round(compressor.bits(length) - entropy, 6) / 8)
+            assert values == ceil(round(compressor.payload_bits(length) - entropy, 6) / 8)
             assert values + indices <= compressor.max_bytes(length)
             assert bool(indices) == (isinstance(first, Sparsifier) and mask_scope(first) == "none")
 
@@ -186,7 +186,7 @@ class TestEveryCompressor:
             delta, alpha = compressor.delta(length), compressor.alpha(length)
             assert delta is None or 0 <= delta < np.inf
             assert alpha is None or 0 < alpha <= 1
-            assert 0 < compressor.bits(length) <= 8 * compressor.max_bytes(length)
+            assert 0 < compressor.payload_bits(length) <= 8 * compressor.max_bytes(length)
 
     @settings(repeatable, max_examples=15)
     @given(

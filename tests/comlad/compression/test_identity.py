@@ -34,4 +34,4 @@ def test_two_byte_types_round_stochastically(values: ValueType, bits: int) -> No
 def test_float16_takes_two_bytes_for_the_exponent() -> None:
     assert Identity("float16").max_bytes(50) == 2 + 100
     assert Identity("bfloat16").max_bytes(50) == 100
-    assert Identity("float16").bits(50) == 16 + 800
+    assert Identity("float16").payload_bits(50) == 16 + 800

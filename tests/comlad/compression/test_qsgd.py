@@ -65,4 +65,4 @@ def test_rejects_invalid_levels(levels: int) -> None:
     ("levels", "bits"), [(1, 2), (2, 3), (3, 3), (4, 4), (7, 4), (8, 5), (255, 9), (65_535, 17)]
 )
 def test_bits_of_a_coordinate(levels: int, bits: int) -> None:
-    assert Qsgd(levels).bits(100) == 64 + 100 * bits
+    assert Qsgd(levels).payload_bits(100) == 64 + 100 * bits

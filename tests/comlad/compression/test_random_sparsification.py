@@ -40,13 +40,13 @@ def test_indices_are_ascending() -> None:
 
 
 def test_scales_the_kept_values() -> None:
-    payload = RandomSparsification(2, values="float64").compress(VECTOR, draws())
+    payload = RandomSparsification(2, dtype="float64").compress(VECTOR, draws())
 
     assert payload.values.tolist() == [4 * VECTOR[index] for index in kept_indices(payload)]
 
 
 def test_is_exact_if_all_coordinates_are_kept() -> None:
-    sent = dense(RandomSparsification(8, values="float64").compress(VECTOR, draws()), 8)
+    sent = dense(RandomSparsification(8, dtype="float64").compress(VECTOR, draws()), 8)
 
     assert sent.tobytes() == VECTOR.tobytes()
 
@@ -71,7 +71,7 @@ class TestTheory:
 
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])
     def test_mean_error_is_the_papers(self, keep: int) -> None:
-        compressor, source = RandomSparsification(keep, values="float64"), draws()
+        compressor, source = RandomSparsification(keep, dtype="float64"), draws()
 
         sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(DRAWS)])
 
@@ -84,23 +84,23 @@ class TestTheory:
     def test_error_is_exactly_that_for_equal_magnitudes(self, keep: int) -> None:
         signs = np.array([1.0, -1, 1, -1, 1, 1, -1, -1])
 
-        sent = dense(RandomSparsification(keep, values="float64").compress(signs, draws()), 8)
+        sent = dense(RandomSparsification(keep, dtype="float64").compress(signs, draws()), 8)
 
         assert ((sent - signs) ** 2).sum() == pytest.approx((8 / keep - 1) * 8)
 
     def test_delta_and_bits_of_figure_6(self) -> None:
         assert RandomSparsification(30).delta(100) == pytest.approx(2.333, abs=5e-4)
-        assert RandomSparsification(30, values="float64").bits(100) == pytest.approx(
+        assert RandomSparsification(30, dtype="float64").payload_bits(100) == pytest.approx(
             2004.6, abs=0.1
         )
         common = RandomSparsification(30, "common", "float64")
-        assert common.bits(100) == 1920
+        assert common.payload_bits(100) == 1920
 
 
 class TestUnscaled:
     """scaled = false, for error feedback."""
 
-    SPARSE = RandomSparsification(3, values="float64", scaled=False)
+    SPARSE = RandomSparsification(3, dtype="float64", scaled=False)
 
     @pytest.mark.parametrize("index", ["auto", "seeded", "common"])
     def test_sends_values_unchanged(self, index: Any) -> None:
@@ -112,7 +112,7 @@ class TestUnscaled:
         assert sent[kept].tolist() == VECTOR[kept].tolist()
 
     def test_draws_the_same_coordinates_as_scaled(self) -> None:
-        scaled = RandomSparsification(3, values="float64").compress(VECTOR, draws())
+        scaled = RandomSparsification(3, dtype="float64").compress(VECTOR, draws())
 
         payload = self.SPARSE.compress(VECTOR, draws())
 
@@ -121,7 +121,7 @@ class TestUnscaled:
 
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])
     def test_error_is_that_of_the_dropped_coordinates(self, keep: int) -> None:
-        compressor = RandomSparsification(keep, values="float64", scaled=False)
+        compressor = RandomSparsification(keep, dtype="float64", scaled=False)
         signs = np.array([1.0, -1, 1, 1, -1, 1, -1, 1])
 
         error = ((dense(compressor.compress(signs, draws()), 8) - signs) ** 2).sum()
@@ -130,14 +130,14 @@ class TestUnscaled:
         assert compressor.alpha(8) == keep / 8
 
     def test_alpha_includes_rounding(self) -> None:
-        alpha = RandomSparsification(3, values="bfloat16", scaled=False).alpha(8)
+        alpha = RandomSparsification(3, dtype="bfloat16", scaled=False).alpha(8)
 
         assert alpha == 3 / 8 * (1 - 2.0**-16)
         assert self.SPARSE.delta(8) is None
 
 
 class TestCommonMask:
-    COMMON = RandomSparsification(3, index="common", values="float64")
+    COMMON = RandomSparsification(3, index="common", dtype="float64")
 
     def test_all_devices_keep_the_same_coordinates(self) -> None:
         payloads = [self.COMMON.compress(VECTOR, draws(s, KEY)) for s in range(5)]
@@ -171,7 +171,7 @@ class TestCommonMask:
         ],
     )
     def test_preserved_structure(self, index: Any, values: Any, preserves: str) -> None:
-        compressor = RandomSparsification(3, index=index, values=values)
+        compressor = RandomSparsification(3, index=index, dtype=values)
 
         assert compressor.preserves == preserves
 
@@ -209,14 +209,14 @@ class TestCommonMask:
         assert together == pytest.approx(2 * maps[0] - 4 * maps[1])
 
     def test_sends_no_indices(self) -> None:
-        payload = RandomSparsification(3, values="float64").compress(VECTOR, draws())
+        payload = RandomSparsification(3, dtype="float64").compress(VECTOR, draws())
 
         assert len(payload.index_bytes) == 1
         assert self.COMMON.max_bytes(8) == 3 * 8
 
 
 class TestSeededMask:
-    SEEDED = RandomSparsification(3, index="seeded", values="float64")
+    SEEDED = RandomSparsification(3, index="seeded", dtype="float64")
 
     def test_mask_follows_from_the_key(self) -> None:
         keys = [KEY, bytes(16), bytes(range(1, 17))]
@@ -239,7 +239,7 @@ class TestSeededMask:
         assert self.SEEDED.index_bits(8) == 0
         assert self.SEEDED.max_index_bytes(8) == 0
         assert self.SEEDED.max_bytes(8) == 3 * 8
-        assert self.SEEDED.bits(8) == 3 * 64
+        assert self.SEEDED.payload_bits(8) == 3 * 64
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from comlad.errors import ConfigError, MessageError
 def test_keeps_the_largest_magnitudes() -> None:
     vector = np.array([1.0, -5.0, 0.25, 4.0, -2.0])
 
-    payload = TopK(2, values="float64").compress(vector, draws())
+    payload = TopK(2, dtype="float64").compress(vector, draws())
 
     assert kept_indices(payload) == [1, 3]
     assert payload.values.tolist() == [-5.0, 4.0]
@@ -55,7 +55,7 @@ def test_agrees_with_a_sort() -> None:
 @pytest.mark.parametrize("keep", [1, 3, 8])
 def test_error_is_at_most_one_minus_alpha(keep: int) -> None:
     """With equality where all magnitudes are equal."""
-    compressor, rng = TopK(keep, values="float64"), fresh_rng()
+    compressor, rng = TopK(keep, dtype="float64"), fresh_rng()
     alpha = compressor.alpha(8)
 
     for _ in range(200):

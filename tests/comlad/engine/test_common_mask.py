@@ -14,7 +14,7 @@ COMMON: dict[str, Any] = {
     "kind": "random-sparsification",
     "keep": 3,
     "index": "common",
-    "values": "float64",
+    "dtype": "float64",
 }
 
 

@@ -18,7 +18,7 @@ UNEVEN: dict[str, Any] = {
     "attack": None,
     "problem": {"kind": "least-squares", "samples": 23, "dimension": 30},
     "coding": {"tasks": "fixed"},
-    "compressor": {"kind": "identity", "values": "float64"},
+    "compressor": {"kind": "identity", "dtype": "float64"},
     "aggregator": None,
     "step": {"learning_rate": 0.3},
 }

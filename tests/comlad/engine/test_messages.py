@@ -38,7 +38,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "some coordinates, one subset each": {
         "problem": {"kind": "quadratic", "dimension": 20_000},
         "coding": {"kind": "cyclic", "load": 1},
-        "compressor": {"kind": "random-sparsification", "keep": 0.01, "values": "float16"},
+        "compressor": {"kind": "random-sparsification", "keep": 0.01, "dtype": "float16"},
     },
     "a single coordinate of many gradients": {
         "devices": {"count": 12, "byzantine": 3},
@@ -147,7 +147,7 @@ def test_do_not_change_the_plan() -> None:
 
 
 def test_do_not_warn_when_the_model_diverges() -> None:
-    prepared = small("devices.byzantine=0", "compressor.values=float32")
+    prepared = small("devices.byzantine=0", "compressor.dtype=float32")
     plan = plan_round(prepared, ServerState(0, np.full(6, 1e300)))
 
     assert not all(np.isfinite(dense(payload)).all() for payload in payloads_for(prepared, plan))

@@ -144,7 +144,7 @@ def test_one_honest_straggler_does_not_reverse_the_step() -> None:
     prepared = small(
         "devices.count=10",
         "devices.byzantine=[8, 9]",
-        compressor={"kind": "identity", "values": "float64"},
+        compressor={"kind": "identity", "dtype": "float64"},
         aggregator={"kind": "trimmed-mean"},
         step={"learning_rate": 1.0},
     )

@@ -73,7 +73,7 @@ load = 3
 kind = "random-sparsification"
 keep = 30
 index = "auto"
-values = "float32"
+dtype = "float32"
 
 [aggregator]
 kind = "trimmed-mean"
@@ -149,7 +149,7 @@ experiments = st.builds(
         RandomSparsification,
         keep=st.integers(1) | st.floats(0, 1, exclude_min=True),
         index=st.sampled_from(["auto", "seeded", "common"]),
-        values=st.sampled_from(["float32", "float64"]),
+        dtype=st.sampled_from(["float32", "float64"]),
         scaled=st.booleans(),
     )
     | quantizers
@@ -233,7 +233,7 @@ def test_writes_defaults() -> None:
     assert written["devices"]["too_few"] == "repeat"
     assert written["devices"]["missing"] == "late"
     assert "quorum" not in written["devices"]
-    assert written["compressor"]["values"] == "float32"
+    assert written["compressor"]["dtype"] == "float32"
     assert written["aggregator"]["before"] == []
     assert written["coding"]["tasks"] == "redrawn"
     assert written["sampling"] == {}
@@ -296,7 +296,7 @@ class TestNewKind:
             ("attack", {"command": ["./mine"]}, ["attack.kind=zero"], Zero()),
             (
                 "compressor",
-                {"kind": "top-k", "keep": 3, "values": "float64"},
+                {"kind": "top-k", "keep": 3, "dtype": "float64"},
                 ["compressor.kind=qsgd", "compressor.levels=9"],
                 Qsgd(9),
             ),

@@ -48,7 +48,7 @@ def random_experiment(rng: random.Random) -> Prepared:
             "kind": "random-sparsification",
             "keep": rng.choice((1, 0.05, 0.3, 1.0)),
             "index": rng.choice(("auto", "auto", "seeded", "common")),
-            "values": rng.choice(("float32", "float64", "float16")),
+            "dtype": rng.choice(("float32", "float64", "float16")),
         }
         kind = rng.choice(QUANTIZED)
         quantized = {"kind": kind, "levels": 5} if kind == "qsgd" else {"kind": kind}

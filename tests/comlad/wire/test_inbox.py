@@ -146,7 +146,7 @@ class TestUncompressedVectors:
         assert inbox.receive((3,), reply_to(plan, [uncompressed])) == []
 
     def test_have_the_value_type_of_the_compressor(self) -> None:
-        wide = small("compressor.values=float64", estimator={"kind": "ef21", "start": "warm"})
+        wide = small("compressor.dtype=float64", estimator={"kind": "ef21", "start": "warm"})
         plan = first_plan(wide)
 
         assert self.rejection_of(wide, plan, dense_payload(np.ones(6))) is None
@@ -334,7 +334,7 @@ class TestCountedBytes:
     [
         {},
         {"compressor": {"kind": "identity"}},
-        {"compressor": {"kind": "random-sparsification", "keep": 1.0, "values": "float64"}},
+        {"compressor": {"kind": "random-sparsification", "keep": 1.0, "dtype": "float64"}},
         {"problem": {"kind": "linear-regression", "dimension": 20_000}},
         {
             "problem": {"kind": "linear-regression", "dimension": 20_000},

@@ -157,7 +157,7 @@ def test_does_not_contain_the_seed() -> None:
         {},
         {"problem": {"kind": "softmax-regression"}},
         {"problem": {"kind": "linear-regression", "dimension": 6, "heterogeneity": 0.1}},
-        {"compressor": {"kind": "identity", "values": "float32"}},
+        {"compressor": {"kind": "identity", "dtype": "float32"}},
         {"compressor": {"kind": "stochastic-quantization", "range": [-0.1, 1 / 3]}},
         {"compressor": {"kind": "random-sparsification", "keep": 3, "index": "common"}},
         {"compressor": [{"kind": "top-k", "keep": 3}, {"kind": "qsgd", "levels": 4}]},
