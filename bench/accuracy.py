@@ -50,7 +50,7 @@ def _accuracy(tables: Any, rule: str, attack: str, seed: int) -> float:
             "distribution_parameter": tables["problem"]["similarity"],
             "nb_honest": experiment.devices.count - f,
             "data_loader": random_split(_dataset(data.train), [1.0])[0],
-            "batch_size": experiment.sampling.batch,
+            "batch_size": experiment.sampling.batch_size,
         }
     )
     settings = {

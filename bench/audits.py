@@ -43,7 +43,7 @@ _SETTINGS: dict[str, tuple[dict[str, Any], int, int]] = {
             "rounds": 60,
             "devices": {"count": 13, "tolerate": 3},
             "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
-            "sampling": {"batch": 25},
+            "sampling": {"batch_size": 25},
         },
         7,
         2,

@@ -78,7 +78,7 @@ def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, floa
             "data": str(data),
             "length": _TOKENS,
         },
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
         "evaluation": {"every": _ROUNDS, "samples": 2},
     }
     run(tables | method, server=(server := WatchedServer()), options=())

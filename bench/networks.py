@@ -29,7 +29,7 @@ _EXPERIMENT: dict[str, Any] = {
     "name": "bench-networks",
     "devices": {"count": _DEVICES, "byzantine": _BYZANTINE},
     "problem": {"kind": "torch", "model": "cnn", "data": "fashion-mnist", "device": "cpu"},
-    "sampling": {"batch": _BATCH},
+    "sampling": {"batch_size": _BATCH},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     "attack": {"kind": "sign-flip"},
     "step": {"learning_rate": 0.05},

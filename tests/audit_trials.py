@@ -54,7 +54,7 @@ _BASE = {
     "devices": {"count": 10},
     "problem": {"kind": "softmax-regression"},
     "coding": {"tasks": "redrawn"},
-    "sampling": {"batch": 16},
+    "sampling": {"batch_size": 16},
     "step": {"learning_rate": 0.1},
     "audit": {"per_round": 10},
 }
@@ -115,7 +115,7 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
             {"problem": {"kind": "logistic-regression", "data": "breast-cancer"}},
             {"problem": {"kind": "ridge-regression", "data": "diabetes"}},
             {"coding": {"kind": "draco-cyclic", "load": 3}},
-            {"coding": {"load": 3}, "downlink": {"model": "float32", "permutation": "own"}},
+            {"coding": {"load": 3}, "downlink": {"dtype": "float32", "permutation": "own"}},
         ]
         variants = [{"sampling": {}, **variant} for variant in variants]
     if suite == "images":
@@ -127,7 +127,7 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
             {"problem": {"kind": "torch", "model": model, "data": "digits"}, **more}
             for model in ("mlp", "cnn")
             for more in (
-                {"sampling": {"batch": 128}},
+                {"sampling": {"batch_size": 128}},
                 {"local": {"steps": 5}},
                 {"compressor": _QSGD},
                 dm21,

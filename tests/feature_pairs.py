@@ -44,15 +44,15 @@ FEATURES = {
     "lad": ['coding={load=3, tasks="redrawn"}'],
     "draco-cyclic": ['coding={kind="draco-cyclic", load=3}'],
     "draco-repetition": ['coding={kind="draco-repetition", load=3}'],
-    "minibatches": ["sampling.batch=8"],
+    "minibatches": ["sampling.batch_size=8"],
     "local-steps": ["local={steps=3, learning_rate=0.1}"],
-    "diloco": [_OPTIMIZER, "sampling.batch=8", 'estimator={kind="diloco"}'],
+    "diloco": [_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="diloco"}'],
     "sparseloco": [
-        *(_OPTIMIZER, "sampling.batch=8", 'estimator={kind="sparse-loco", error=0.9}'),
+        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="sparse-loco", error=0.9}'),
         *('compressor={kind="top-k", keep=0.05}', _CLIPPED_SENDERS),
     ],
     "round-robin": [
-        *(_OPTIMIZER, "sampling.batch=8", 'estimator={kind="own-model", error=0.8}'),
+        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="own-model", error=0.8}'),
         'compressor=[{kind="round-robin", keep=0.25}, {kind="chunk-quantization", bits=2}]',
     ],
     "rand-k": [f"compressor={{{_RAND_K}=0.3}}"],
@@ -89,7 +89,7 @@ FEATURES = {
     "server-momentum": ["step={learning_rate=0.3, momentum=0.5}"],
     "compressed-downlink": ["downlink.bits=2"],
     "sparse-downlink": ["downlink.bits=8", "downlink.keep=0.2"],
-    "float16-downlink": ['downlink.model="float16"'],
+    "float16-downlink": ['downlink.dtype="float16"'],
     "delta-downlink": ["downlink.delta=true"],
     "own-subsets": ['downlink.permutation="own"'],
     # From 2^18 parameters on, replies are aggregated without a matrix.

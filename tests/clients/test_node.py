@@ -33,7 +33,7 @@ LINEAR: dict[str, Any] = RUN | {
     "step": {"learning_rate": 1e-5},
 }
 EXPERIMENTS: dict[str, dict[str, Any]] = {
-    "linear regression": LINEAR | {"downlink": {"permutation": "own", "model": "float32"}},
+    "linear regression": LINEAR | {"downlink": {"permutation": "own", "dtype": "float32"}},
     "indices": LINEAR | {"compressor": TOP, "estimator": {"kind": "plain", "biased": True}},
     "own masks": LINEAR | {"compressor": MASKED | {"index": "seeded"}},
     "linear regression on some subsets": LINEAR | {"coding": {"load": 2, "tasks": "fixed"}},

@@ -149,7 +149,7 @@ def test_a_device_that_reconnects_keeps_its_fingerprint(tmp_path: Path) -> None:
     assert compute.call_count == 1
 
 
-@pytest.mark.parametrize("sampling", [{}, {"batch": 4}])
+@pytest.mark.parametrize("sampling", [{}, {"batch_size": 4}])
 def test_devices_with_a_part_of_the_data_are_alike(tmp_path: Path, sampling: Any) -> None:
     fixed = {"rounds": 1, "coding": {"kind": "cyclic", "tasks": "fixed"}, "sampling": sampling}
 

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.integration
 
 MASKED = {"kind": "random-sparsification", "keep": 20, "index": "seeded", "dtype": "float16"}
 RUNS: dict[str, tuple[Any, dict[str, Any]]] = {
-    "dense": ({"kind": "qsgd", "levels": 7}, {"model": "float32"}),
+    "dense": ({"kind": "qsgd", "levels": 7}, {"dtype": "float32"}),
     "sparse": ([{"kind": "top-k", "keep": 5}, {"kind": "terngrad"}], {"delta": True}),
-    "masked": (MASKED, {"model": "float32", "delta": True, "permutation": "own"}),
+    "masked": (MASKED, {"dtype": "float32", "delta": True, "permutation": "own"}),
     "updates": (MASKED | {"index": "common"}, {"bits": 2}),
 }
 

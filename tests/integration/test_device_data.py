@@ -80,12 +80,12 @@ BYZANTINE = {"count": 4, "byzantine": 1, "deadline_s": PATIENCE_S}
     "changes",
     [
         {},
-        {"sampling": {"batch": 2}, "estimator": {"kind": "momentum"}},
-        {"sampling": {"batch": 10}, "estimator": {"kind": "byz-vr-dm21"}},
-        {"sampling": {"batch": 3}, "local": {"steps": 3}},
-        pytest.param({"problem": NETWORK, "sampling": {"batch": 4}}, marks=pytest.mark.torch),
+        {"sampling": {"batch_size": 2}, "estimator": {"kind": "momentum"}},
+        {"sampling": {"batch_size": 10}, "estimator": {"kind": "byz-vr-dm21"}},
+        {"sampling": {"batch_size": 3}, "local": {"steps": 3}},
+        pytest.param({"problem": NETWORK, "sampling": {"batch_size": 4}}, marks=pytest.mark.torch),
         {"devices": BYZANTINE, "attack": {"kind": "label-flip"}},
-        {"devices": BYZANTINE, "attack": {"kind": "alie", "z": 1.5}, "sampling": {"batch": 2}},
+        {"devices": BYZANTINE, "attack": {"kind": "alie", "z": 1.5}, "sampling": {"batch_size": 2}},
     ],
     ids=[
         "all samples",
@@ -241,7 +241,7 @@ def test_a_replay_names_devices_whose_data_has_changed(
         {
             "devices": {"count": 9, "quorum": 2, "deadline_s": 0.5},
             "problem": {"kind": "logistic-regression", "data": "devices", "test": "own-3.csv"},
-            "sampling": {"batch": 2},
+            "sampling": {"batch_size": 2},
         },
         {"devices": {"count": 9, "quorum": 2, "deadline_s": 0.5, "per_round": 2}},
     ],

@@ -23,7 +23,7 @@ def tables(**devices: Any) -> dict[str, Any]:
         "devices": {"count": 6, "byzantine": [4, 5]} | devices,
         "problem": {"kind": "logistic-regression", "split": "dirichlet"},
         "coding": {"tasks": "fixed"},
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
         "estimator": {"kind": "byz-vr-dm21"},
         "compressor": {"kind": "top-k", "keep": 0.1},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},

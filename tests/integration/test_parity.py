@@ -47,7 +47,7 @@ DM21: dict[str, Any] = {
     "devices": {"count": 6, "byzantine": 2, "deadline_s": PATIENCE_S},
     "problem": {"kind": "logistic-regression", "split": "dirichlet"},
     "coding": {"tasks": "fixed"},
-    "sampling": {"batch": 1},
+    "sampling": {"batch_size": 1},
     "estimator": {"kind": "byz-vr-dm21"},
     "compressor": {"kind": "top-k", "keep": 0.1},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
@@ -63,7 +63,7 @@ SPARSE = {"kind": "random-sparsification", "keep": 0.2}
     [
         LAD,
         # comlad-byzantine has to know in which rounds to attack, and the honest vectors.
-        LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch": 2}},
+        LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch_size": 2}},
     ],
     ids=["fixed Byzantine devices", "redrawn omniscient devices"],
 )
@@ -92,7 +92,7 @@ def test_a_hundred_processes_give_the_results_of_the_simulation(tmp_path: Path) 
 
 def test_devices_make_the_same_local_steps_over_the_network(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
-        "sampling": {"batch": 5},
+        "sampling": {"batch_size": 5},
         "local": {"steps": 3, "learning_rate": 0.1},
         "estimator": {"kind": "momentum"},
         "compressor": SPARSE,
@@ -147,7 +147,7 @@ CASES: dict[str, dict[str, Any]] = {
     "the task of another device, whose data is not sent": LAD
     | {"attack": {"kind": "wrong-task", "choose": "next"}, "coding": {"tasks": "fixed", "load": 2}},
     "batches larger than some subsets": DM21
-    | {"sampling": {"batch": 60}, "estimator": {"kind": "momentum"}, "compressor": SPARSE},
+    | {"sampling": {"batch_size": 60}, "estimator": {"kind": "momentum"}, "compressor": SPARSE},
     "label-flip": DM21 | {"attack": {"kind": "label-flip"}},
     "mimic after its warm-up": DM21 | {"attack": {"kind": "mimic", "warmup": 3}},
     "ipm, redrawn": DM21 | {"attack": {"kind": "ipm"}, "devices": REDRAWN},

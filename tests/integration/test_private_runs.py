@@ -58,7 +58,7 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
     [
         ("coding.load=2", "several vectors"),
         ("coding.tasks=redrawn", "several vectors"),
-        ("sampling.batch=2", "the server knows the minibatches"),
+        ("sampling.batch_size=2", "the server knows the minibatches"),
         ("local.steps=2", "several gradients"),
         *(
             (f"estimator.kind={kind}", "with [privacy]")

@@ -39,7 +39,7 @@ BASE: dict[str, Any] = SMALL | {
 }
 # An estimator and an attack with a state, which device processes lose when they end.
 DEVICE_STATES: dict[str, Any] = BASE | {
-    "sampling": {"batch": 1},
+    "sampling": {"batch_size": 1},
     "estimator": {"kind": "byz-vr-dm21"},
     "compressor": {"kind": "top-k", "keep": 0.3},
     "attack": {"kind": "replay", "delay": 2},
@@ -124,7 +124,7 @@ def test_devices_continue_with_a_server_that_was_killed_and_one_that_was_stopped
 def test_devices_return_to_a_checkpoint_many_rounds_ago(tmp_path: Path) -> None:
     """Also the attacker, with the momenta that it simulates. The server has no copy of them."""
     tables = BASE | {
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
         "estimator": {"kind": "momentum"},
         "attack": {"kind": "ipm"},
     }
@@ -156,16 +156,16 @@ TRIALS: dict[str, dict[str, Any]] = {
     "replay": {"attack": {"kind": "replay", "delay": 3}},
     "Byz-VR-DM21": {
         "coding": {"kind": "cyclic", "tasks": "fixed"},
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
         "estimator": {"kind": "byz-vr-dm21"},
         "compressor": {"kind": "top-k", "keep": 0.3},
     },
     "worker momentum and Adam": {
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
         "estimator": {"kind": "momentum"},
         "step": {"kind": "adam", "learning_rate": 0.01, "warmup": 50},
     },
-    "Byz-DASHA-PAGE": {"sampling": {"batch": 1}, "estimator": {"kind": "byz-dasha-page"}},
+    "Byz-DASHA-PAGE": {"sampling": {"batch_size": 1}, "estimator": {"kind": "byz-dasha-page"}},
     "mimic": {"attack": {"kind": "mimic"}, "aggregator": {"kind": "centered-clipping"}},
 }
 
@@ -187,7 +187,7 @@ def test_a_neural_network_survives_a_killed_server(tmp_path: Path) -> None:
         "name": "network",
         "devices": {"count": 5, "byzantine": [4], "deadline_s": PATIENCE_S},
         "problem": {"kind": "torch", "model": "mlp", "split": "dirichlet", "device": "cpu"},
-        "sampling": {"batch": 5},
+        "sampling": {"batch_size": 5},
         "estimator": {"kind": "momentum"},
         "compressor": {"kind": "random-sparsification", "keep": 0.3},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},

@@ -52,7 +52,7 @@ def prepared(**tables: Any) -> Prepared:
         "rounds": 5,
         "devices": {"count": 6, "byzantine": 2, "deadline_s": PATIENCE_S},
         "problem": {"kind": "float32", "split": "dirichlet"},
-        "sampling": {"batch": 3},
+        "sampling": {"batch_size": 3},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
         "attack": {"kind": "sign-flip"},
         "step": {"learning_rate": 0.5},
@@ -120,5 +120,5 @@ def test_the_server_keeps_model_and_momentum_in_float32() -> None:
 
 
 def test_rejects_a_float64_model_for_float32_gradients() -> None:
-    with pytest.raises(ConfigError, match=r"\[downlink\] model = 'float64': must be float32"):
-        prepared(downlink={"model": "float64"})
+    with pytest.raises(ConfigError, match=r"\[downlink\] dtype = 'float64': must be float32"):
+        prepared(downlink={"dtype": "float64"})

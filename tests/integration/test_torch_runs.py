@@ -19,7 +19,7 @@ TABLES: dict[str, Any] = {
     "devices": {"count": 5, "byzantine": 1, "deadline_s": PATIENCE_S},
     "problem": {"kind": "torch", "model": "mlp", "split": "dirichlet", "device": "cpu"},
     "coding": {"load": 2},
-    "sampling": {"batch": 3},
+    "sampling": {"batch_size": 3},
     "estimator": {"kind": "momentum"},
     "compressor": {"kind": "random-sparsification", "keep": 0.3},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},

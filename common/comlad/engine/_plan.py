@@ -282,7 +282,7 @@ def _reassigned(
 
 def _model_as_sent(prepared: Prepared, model: NDArray[np.float64]) -> NDArray[Any]:
     """x_t, rounded to the type in which it is sent; values beyond its range become the largest."""
-    kind = prepared.experiment.downlink.model
+    kind = prepared.experiment.downlink.dtype
     if kind is None or model.dtype == kind:
         return model
     largest = float(np.finfo(kind).max)

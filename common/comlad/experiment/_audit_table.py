@@ -88,7 +88,7 @@ class Audit:
         if rounding > MAX_TOLERANCE:
             raise ConfigError(
                 f"[audit]: honest gradients may differ by {rounding:.1e} of the largest, which "
-                f"hides attacks: must be at most {MAX_TOLERANCE}; use a smaller [sampling] batch"
+                f"hides attacks: must be at most {MAX_TOLERANCE}; use a smaller [sampling] batch_size"
             )
         is_rare = self.per_round is None and needs_commitments(estimator)
         per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)

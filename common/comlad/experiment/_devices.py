@@ -146,15 +146,15 @@ class Sampling:
     """The [sampling] table.
 
     Args:
-        batch: b, the number of samples that a device draws from each of its subsets in every
+        batch_size: b, the number of samples that a device draws from each of its subsets in every
             round, uniformly and without replacement; all of a smaller subset (default: all).
     """
 
-    batch: int | None = None
+    batch_size: int | None = None
 
     def __post_init__(self) -> None:
         requirement = "must be at least 1 sample, and less than 2^31"
-        require(self.batch is None or 1 <= self.batch < 2**31, "batch", self.batch, requirement)
+        require(self.batch_size is None or 1 <= self.batch_size < 2**31, "batch_size", self.batch_size, requirement)
 
     def share(self, objective: Objective) -> float:
         """b/m, the fraction of all samples that is drawn in a round.
@@ -162,14 +162,14 @@ class Sampling:
         Raises:
             ConfigError: The subsets have no samples to draw from.
         """
-        if self.batch is None:
+        if self.batch_size is None:
             return 1.0
         requirement = "must be left out: the subsets of this problem have no samples to draw from"
         if not isinstance(objective, FiniteSumObjective):
-            raise invalid("batch", self.batch, requirement)
+            raise invalid("batch_size", self.batch_size, requirement)
         sizes = objective.sizes
-        require(int(sizes.min()) > 0, "batch", self.batch, "must be left out: a subset is empty")
-        return float(np.minimum(sizes, self.batch).sum() / max(sizes.sum(), 1))
+        require(int(sizes.min()) > 0, "batch_size", self.batch_size, "must be left out: a subset is empty")
+        return float(np.minimum(sizes, self.batch_size).sum() / max(sizes.sum(), 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,14 +184,11 @@ class Local:
             which makes a run with the mean FedAvg).
         optimizer: Makes the steps in place of plain SGD, and keeps its moments between rounds. A
             device then sends x_t − x_K itself, in the way that [exchange] says.
-        batch: The samples of a step; another name of [sampling] batch (default: 8 with an
-            optimizer).
     """
 
     steps: int = 1
     learning_rate: float | None = None
     optimizer: Optimizer | None = None
-    batch: int | None = None
 
     def __post_init__(self) -> None:
         steps, rate = self.steps, self.learning_rate
@@ -200,7 +197,6 @@ class Local:
         require(rate is None or 0 < rate < np.inf, "learning_rate", rate, right)
         right = "must be left out with an optimizer, which has its own"
         require(rate is None or self.optimizer is None, "learning_rate", rate, right)
-        Sampling(self.batch)  # checks it
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +204,7 @@ class Downlink:
     """The [downlink] table: how the server sends the model.
 
     Args:
-        model: The type of x_t in a broadcast (default: that of the gradients, which is float64, or
+        dtype: The type of x_t in a broadcast (default: that of the gradients, which is float64, or
             float32 for a neural network). With a shorter one, "float32" or "float16" (up to
             65 504), devices compute at the rounded model; the server updates the exact one.
         delta: Whether a device that has the previous model is sent only the coordinates that
@@ -222,7 +218,7 @@ class Downlink:
             number, or a fraction of Q.
     """
 
-    model: Literal["float64", "float32", "float16"] | None = None
+    dtype: Literal["float64", "float32", "float16"] | None = None
     delta: bool = False
     permutation: Literal["broadcast", "own"] = "broadcast"
     bits: int | None = None
@@ -236,13 +232,13 @@ class Downlink:
             self.bits in (1, 2, 4, 8, 16, 32), "bits", self.bits, "must be 1, 2, 4, 8, 16 or 32"
         )
         requirement = "must be left out with bits, which says how the model is sent"
-        require(self.model is None, "model", self.model, requirement)
+        require(self.dtype is None, "dtype", self.dtype, requirement)
         require(not self.delta, "delta", self.delta, requirement)
 
     def check(self, dimension: int, dtype: np.dtype[Any]) -> None:
         """Raise ConfigError unless a model of this length and type can be sent so."""
         requirement = "must be float32, as the gradients of this problem, or float16"
-        require(dtype == np.float64 or self.model != "float64", "model", self.model, requirement)
+        require(dtype == np.float64 or self.dtype != "float64", "dtype", self.dtype, requirement)
         if self.keep is not None:
             TopK(self.keep).check(dimension)
 

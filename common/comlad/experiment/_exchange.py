@@ -171,7 +171,7 @@ def _step(default: Table, own: Table) -> Table:
 
 
 def _downlink(down: Down | None, values: int, step: Table, own: Table) -> Table:
-    if given := sorted(own.keys() & {"bits", "model", "delta"}):
+    if given := sorted(own.keys() & {"bits", "dtype", "delta"}):
         if down is not None:
             raise invalid("down", down.to_table(), f"must be left out with [downlink] {given[0]}")
         return own
@@ -185,8 +185,8 @@ def _downlink(down: Down | None, values: int, step: Table, own: Table) -> Table:
 def with_default_batch(experiment: Experiment, objective: Objective) -> Experiment:
     """The experiment with minibatches, if it has an optimizer and its problem has samples."""
     sampling, has_optimizer = experiment.sampling, experiment.local.optimizer is not None
-    if has_optimizer and sampling.batch is None and isinstance(objective, FiniteSumObjective):
-        return replace(experiment, sampling=replace(sampling, batch=_BATCH))
+    if has_optimizer and sampling.batch_size is None and isinstance(objective, FiniteSumObjective):
+        return replace(experiment, sampling=replace(sampling, batch_size=_BATCH))
     return experiment
 
 

@@ -138,7 +138,7 @@ class Experiment:
         return with_copies(data, byzantine, run_generator(seed, Stream.COPIES))
 
     def _check_privacy(self, privacy: Privacy) -> None:
-        batch, audited = self.sampling.batch, self.audit is not None
+        batch, audited = self.sampling.batch_size, self.audit is not None
         privacy.check_parts(self.coding, self.estimator, batch, self.local, audited)
         privacy.check_kind(self.problem)
         privacy.check_attack(self.attack)
@@ -210,11 +210,11 @@ class Experiment:
 
     def _check_decodable(self) -> None:
         """To decode a gradient code, all devices must compute the same gradients of a subset."""
-        kind, batch = ESTIMATORS.kind_of(self.estimator), self.sampling.batch
+        kind, batch = ESTIMATORS.kind_of(self.estimator), self.sampling.batch_size
         requirement = "must be plain: [coding] is decoded, which needs the gradients of one round"
         require(not is_stateful(self.estimator), "[estimator] kind", kind, requirement)
         requirement = "must be left out: [coding] is decoded, which needs equal gradients"
-        require(batch is None, "[sampling] batch", batch, requirement)
+        require(batch is None, "[sampling] batch_size", batch, requirement)
 
     def _check_trusted_device(self) -> None:
         rule = self.aggregator.rule

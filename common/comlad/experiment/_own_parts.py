@@ -16,8 +16,8 @@ def check_own_parts(experiment: Experiment, objective: Objective) -> None:
     with error_context("[problem]"):
         problem = experiment.problem
         _require_both(objective, "gradients_at", "gradients")
-        if experiment.sampling.batch is not None:
-            _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch")
+        if experiment.sampling.batch_size is not None:
+            _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch_size")
         if is_on_devices(problem) and type(problem).load is not SampleData.load:
             raise ConfigError(
                 f'{type(problem).__name__} replaces load, which is not called with data = "devices"'

@@ -183,7 +183,7 @@ class Prepared:
     @cached_property
     def batch(self) -> int | None:
         """b, the number of samples of a subset that a device draws; None if none has more."""
-        batch = self.experiment.sampling.batch
+        batch = self.experiment.sampling.batch_size
         if batch is None or is_on_devices(self.experiment.problem):
             return batch  # the server does not know the sizes
         if batch >= cast("FiniteSumObjective", self.objective).sizes.max():
@@ -322,7 +322,7 @@ def prepare(experiment: Experiment) -> Prepared:
             objective = problem.objective(shown)
             experiment = with_default_batch(experiment, objective)
             if data.train:
-                objective.check_batches(experiment.sampling.batch)
+                objective.check_batches(experiment.sampling.batch_size)
         except MemoryError as error:
             raise ConfigError(f"the data does not fit into memory ({error})") from error
     coding, compressor = experiment.coding, experiment.compressor
@@ -352,7 +352,7 @@ def prepare(experiment: Experiment) -> Prepared:
     if evaluated is whole:
         evaluation = replace(evaluation, samples="all")
     if (audit := experiment.audit) is not None:
-        audit = audit.resolved(estimator, rounding_bound(objective, experiment.sampling.batch))
+        audit = audit.resolved(estimator, rounding_bound(objective, experiment.sampling.batch_size))
     experiment = replace(
         experiment,
         problem=problem,
@@ -398,7 +398,7 @@ def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]
 
 def _batch_fraction(experiment: Experiment, objective: Objective) -> float | None:
     """b/m, the fraction of all samples that is drawn in a round; None if m is unknown."""
-    if is_on_devices(experiment.problem) and experiment.sampling.batch is not None:
+    if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
         return None
     return experiment.sampling.share(objective)
 

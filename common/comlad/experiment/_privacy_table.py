@@ -88,7 +88,7 @@ class Privacy:
         right += "several vectors of a round, or on several devices"
         require(coding == Cyclic(1, "fixed"), "[coding]", CODINGS.write(coding), right)
         right = "must be left out with [privacy]: the server knows the minibatches; use all samples"
-        require(batch is None, "[sampling] batch", batch, right)
+        require(batch is None, "[sampling] batch_size", batch, right)
         several = "several gradients of a record in a round"
         if local.steps > 1 or local != Local(learning_rate=local.learning_rate):
             right = f"must be left out with [privacy], as [exchange]: local steps use {several}"

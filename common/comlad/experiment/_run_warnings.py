@@ -92,6 +92,6 @@ def _audit_warnings(prepared: Prepared) -> list[str]:
     elif (bound := rounding_bound(prepared.objective, prepared.batch)) > _WIDE_TOLERANCE:
         warnings.append(
             f"[audit] cannot tell attacks of {bound:.1e} of the largest gradient from rounding; a "
-            "smaller [sampling] batch narrows that"
+            "smaller [sampling] batch_size narrows that"
         )
     return warnings

@@ -20,7 +20,6 @@ from comlad.config import (
     read_fields,
     read_toml,
     referenced_files,
-    require,
     unknown,
     with_assignments,
     without_directories,
@@ -124,10 +123,6 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
     downlink = _read_table(Downlink, tables, "downlink")
     sampling = _read_table(Sampling, tables, "sampling")
     evaluation = _read_table(Evaluation, tables, "evaluation")
-    if local.batch is not None:
-        right = "must be left out: [local] batch is another name of it"
-        require(sampling.batch is None, "[sampling] batch", sampling.batch, right)
-        sampling, local = replace(sampling, batch=local.batch), replace(local, batch=None)
     with error_context("[aggregator]"):
         aggregation = Aggregation.from_table(_get_table(tables, "aggregator"))
     problem = _read_part(tables, "problem")

@@ -106,7 +106,7 @@ class LabelObjective(TorchObjective[P]):
         size = int(self.sizes[subset])
         trials = {}
         if min(size, batch or size) == 1:
-            cause = f"device {subset} has one sample" if size == 1 else "[sampling] batch is 1"
+            cause = f"device {subset} has one sample" if size == 1 else "[sampling] batch_size is 1"
             trials[f"a batch of one sample, since {cause}"] = self._starts[[subset]]
         if (features := self.features).ndim == 2:  # perhaps codes for an embedding
             extremes = np.array([features.argmin(), features.argmax()]) // features.shape[1]

@@ -138,7 +138,7 @@ class Broadcast:
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
     """The part of a Round for all devices; with `base`, only the changes of that plan's model."""
-    kind = downlink.model or f"float{8 * plan.model.itemsize}"
+    kind = downlink.dtype or f"float{8 * plan.model.itemsize}"
     model = np.ascontiguousarray(plan.model, np.dtype(kind).newbyteorder("<"))
     message, payload = _without_model(plan)
     if base is None:

@@ -162,7 +162,7 @@ def test_the_estimators_state_is_of_the_flipped_labels(
 
 
 def test_a_device_uses_the_minibatch_of_an_honest_one() -> None:
-    prepared = prepared_with("sampling.batch=2", problem={"kind": "least-squares", "samples": 40})
+    prepared = prepared_with("sampling.batch_size=2", problem={"kind": "least-squares", "samples": 40})
     group, state = local_group(prepared), initial_state(prepared)
     plan = plan_round(prepared, replace(state, model=np.ones_like(state.model)))
     assignment = plan.assignment_for(range(5))

@@ -94,7 +94,7 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
             "problem": {"kind": "softmax-regression", "split": "iid", "weights": "samples"},
         },
         {"aggregator": {"kind": "mean"}, "problem": {"kind": "linear-regression", "dimension": 60}},
-        {"downlink": {"model": "float32", "delta": True, "permutation": "own"}},
+        {"downlink": {"dtype": "float32", "delta": True, "permutation": "own"}},
         {"estimator": {"kind": "byz-dm21"}, "attack": {"kind": "alie", "z": 1.5}},
     ],
 )

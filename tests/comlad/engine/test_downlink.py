@@ -12,7 +12,7 @@ OWN = "downlink.permutation=own"
 def test_a_model_is_rounded_to_finite_float32_numbers() -> None:
     model = np.array([0.1, 1e-50, -1e300, 3.0, 1 / 3, -0.1])
 
-    plan = plan_round(small("downlink.model=float32"), ServerState(0, model))
+    plan = plan_round(small("downlink.dtype=float32"), ServerState(0, model))
 
     rounded = np.array([0.1, 0, -3.4028235e38, 3, 1 / 3, -0.1], np.float32)
     assert plan.model.tobytes() == rounded.astype(np.float64).tobytes()
@@ -21,7 +21,7 @@ def test_a_model_is_rounded_to_finite_float32_numbers() -> None:
 def test_the_server_steps_from_its_own_unrounded_model() -> None:
     # So short a step does not change the model.
     prepared = small(
-        "downlink.model=float32", "step.learning_rate=1e-300", "devices.byzantine=0", attack=None
+        "downlink.dtype=float32", "step.learning_rate=1e-300", "devices.byzantine=0", attack=None
     )
     state = ServerState(0, np.full(6, 0.1))
     plan = plan_round(prepared, state)

@@ -48,7 +48,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "images": {"problem": {"kind": "softmax-regression"}},
     "local steps": {
         "problem": {"kind": "least-squares", "samples": 23, "dimension": 30},
-        "sampling": {"batch": 2},
+        "sampling": {"batch_size": 2},
         "local": {"steps": 3},
     },
     "images, uneven": {

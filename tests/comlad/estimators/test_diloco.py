@@ -60,7 +60,7 @@ def finish(simulation: Simulation) -> dict[str, Any]:
 class TestEveryRecipe:
     @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
     def test_sends_what_a_plain_loop_does(self, coordinates: str, factor: int) -> None:
-        settings = f"attack.factor={factor}", "local.batch=99", "local.optimizer.warmup=8"
+        settings = f"attack.factor={factor}", "sampling.batch_size=99", "local.optimizer.warmup=8"
         prepared = attacked(
             coordinates, "sign-flip", *settings, rounds=7, coding={"tasks": "fixed"}
         )

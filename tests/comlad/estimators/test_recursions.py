@@ -73,7 +73,7 @@ def test_agrees_with_the_papers_recursion(
                 "devices": {"count": DEVICES},
                 "problem": {"kind": "least-squares", "samples": 21, "dimension": DIMENSION},
                 "coding": {"tasks": "fixed"},
-                "sampling": {"batch": batch},
+                "sampling": {"batch_size": batch},
                 "estimator": estimator,
                 "compressor": compressor,
                 "aggregator": {"kind": "mean"},

@@ -65,7 +65,7 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
         {
             "problem": OWN_DATA,
             "coding": {},
-            "sampling": {"batch": 2},
+            "sampling": {"batch_size": 2},
             "estimator": {"kind": "byz-vr-marina"},
             "compressor": {"kind": "identity"},
         },
@@ -298,15 +298,15 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
         "[compressor] (kind 'stochastic-quantization') range = (1.0, -1.0): must be \"data\" or",
         "",
     ),
-    "a batch of no samples": ({"sampling": {"batch": 0}}, "[sampling] batch = 0: must be ", "1"),
+    "a batch of no samples": ({"sampling": {"batch_size": 0}}, "[sampling] batch_size = 0: must be ", "1"),
     "a batch above 32 bits": (
-        {"sampling": {"batch": 2**31}},
-        "[sampling] batch = 2147483648: must be ",
+        {"sampling": {"batch_size": 2**31}},
+        "[sampling] batch_size = 2147483648: must be ",
         "less than 2^31",
     ),
     "a batch that is a fraction": (
-        {"sampling": {"batch": 0.5}},
-        "[sampling] batch = 0.5: must be a whole number",
+        {"sampling": {"batch_size": 0.5}},
+        "[sampling] batch_size = 0.5: must be a whole number",
         "",
     ),
     "unknown key of the sampling": (
@@ -315,8 +315,8 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
         "",
     ),
     "a batch of a problem without samples": (
-        {"sampling": {"batch": 2}, "problem": {"kind": "quadratic", "dimension": 6}},
-        "[sampling] batch = 2: must be left out: the subsets of this problem have no samples",
+        {"sampling": {"batch_size": 2}, "problem": {"kind": "quadratic", "dimension": 6}},
+        "[sampling] batch_size = 2: must be left out: the subsets of this problem have no samples",
         "",
     ),
     "no local step": ({"local": {"steps": 0}}, "[local] steps = 0: must be at least 1", ""),
@@ -341,8 +341,8 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
         "",
     ),
     "a batch with a decodable code": (
-        DECODED | {"sampling": {"batch": 1}},
-        "[sampling] batch = 1: must be left out: [coding] is decoded, which needs equal gradients",
+        DECODED | {"sampling": {"batch_size": 1}},
+        "[sampling] batch_size = 1: must be left out: [coding] is decoded, which needs equal gradients",
         "",
     ),
     "an estimator with state and a decodable code": (

@@ -60,9 +60,9 @@ def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
     assert written(settings)["downlink"].get("bits") == bits
 
 
-@pytest.mark.parametrize(("key", "batch"), [("", 8), ("local.batch=3", 3), ("sampling.batch=2", 2)])
+@pytest.mark.parametrize(("key", "batch"), [("", 8), ("sampling.batch_size=3", 3), ("sampling.batch_size=2", 2)])
 def test_has_minibatches(key: str, batch: int) -> None:
-    assert written(key)["sampling"]["batch"] == batch
+    assert written(key)["sampling"]["batch_size"] == batch
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_has_minibatches(key: str, batch: int) -> None:
         ("exchange.error=2", "[exchange] error = 2.0: must be from 0 to 1"),
         ("exchange.down.values=2 downlink.bits=4", "must be left out with [downlink] bits"),
         ("local.learning_rate=1", "must be left out with an optimizer"),
-        ("local.batch=2 sampling.batch=3", "[local] batch is another name"),
+        ("sampling.batch_size=2 sampling.batch_size=3", "[local] batch is another name"),
         ("local.optimizer.kind=adam", "did you mean 'adamw'?"),
         ("local.optimizer.clip=-1", "[local] optimizer clip = -1.0"),
     ],

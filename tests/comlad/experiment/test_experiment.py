@@ -57,7 +57,7 @@ class TestResolvedEstimator:
     WHOLE: ClassVar[dict[str, Any]] = {"compressor": {"kind": "identity"}}
     QUARTER: ClassVar[dict[str, Any]] = {  # one of four samples
         "problem": {"kind": "least-squares", "samples": 20, "dimension": 30},
-        "sampling": {"batch": 1},
+        "sampling": {"batch_size": 1},
     }
 
     @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ class TestResolvedEstimator:
         assert fitted == ByzDashaPage(0.125, 0.75)
 
     def test_counts_a_batch_above_the_samples_as_all(self) -> None:
-        changes = self.QUARTER | self.WHOLE | {"sampling": {"batch": 5}}
+        changes = self.QUARTER | self.WHOLE | {"sampling": {"batch_size": 5}}
 
         fitted = small(estimator={"kind": "byz-vr-marina"}, **changes).experiment.estimator
 

@@ -41,7 +41,7 @@ def prepared(tables: dict[str, Any] | None = None, **keys: Any) -> Any:
         "rounds": 3,
         "devices": {"count": 3, "deadline_s": PATIENCE_S},
         "problem": {"kind": "language-model", "device": "cpu"} | problem | keys,
-        "sampling": {"batch": 4},
+        "sampling": {"batch_size": 4},
         "step": {"kind": "adam", "learning_rate": 0.02},
     }
     return prepare(read_experiment(experiment | (tables or {}), Path.cwd()))

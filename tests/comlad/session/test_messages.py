@@ -28,7 +28,7 @@ QUANTIZED = ("qsgd", "terngrad", "natural", "scaled-sign", "stochastic-quantizat
 DOWNLINKS: tuple[dict[str, Any], ...] = (
     {},
     {"delta": True},
-    {"delta": True, "model": "float16"},
+    {"delta": True, "dtype": "float16"},
     {"bits": 2},
     {"bits": 16, "keep": 0.1},
 )

@@ -69,7 +69,7 @@ def stateful(estimator: dict[str, Any]) -> dict[str, Any]:
         "estimator": estimator,
         "compressor": ({"kind": "top-k"} if contractive else random) | {"keep": 4},
         "problem": {"kind": "least-squares", "samples": 44, "dimension": 50},
-        "sampling": {"batch": 3},
+        "sampling": {"batch_size": 3},
         "attack": {"kind": "mimic"},  # omniscient, with a state of its own
     }
 
@@ -86,7 +86,7 @@ CHANGES: dict[str, dict[str, Any]] = {
         "coding": {"kind": "draco-cyclic", "load": 5},
         "compressor": {"kind": "identity"},
     },
-    "own subsets": {"downlink": {"permutation": "own", "model": "float32"}},
+    "own subsets": {"downlink": {"permutation": "own", "dtype": "float32"}},
     "a few evaluations": {"evaluation": {"every": 3}},
     "decay": {"step": {"learning_rate": 1e-4, "decay": 0.5}},
     "momentum": {"step": {"learning_rate": 1e-4, "momentum": 0.9, "cosine": True}},
@@ -202,8 +202,8 @@ class TestFixedSettings:
             "aggregator.trim=0",
             "attack.factor=-1.0",
             "step.learning_rate=1e-5",
-            "downlink.model='float32'",
-            "sampling.batch=1",
+            "downlink.dtype='float32'",
+            "sampling.batch_size=1",
             "estimator.biased=false",
         ],
     )

@@ -344,7 +344,7 @@ class TestRejects:
     [
         ({}, "1242 1a30" + "00" * 48 + "15558f8732 22050104030002 2a020403"),
         (
-            {"permutation": "own", "model": "float32"},
+            {"permutation": "own", "dtype": "float32"},
             "1229 3a18" + "00" * 24 + "15558f8732 2a020403 520401020002",
         ),
     ],

@@ -92,7 +92,7 @@ def test_decodes_a_model_sent_in_chunks_without_a_copy() -> None:
 
 
 def test_sends_float32_in_one_message() -> None:
-    assert len(sent(plan_of(), downlink=Downlink(model="float32"))) == 1
+    assert len(sent(plan_of(), downlink=Downlink(dtype="float32"))) == 1
 
 
 @pytest.mark.parametrize("dimension", [10, Q])

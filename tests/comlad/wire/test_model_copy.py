@@ -164,7 +164,7 @@ def test_refuses_updates_of_another_model() -> None:
         ({"bits": 3}, "bits = 3: must be 1, 2"),
         ({"keep": 3}, "keep = 3: must be left out without bits"),
         ({"bits": 2, "keep": 7}, "keep = 7: must be at most 6"),
-        ({"bits": 2, "model": "float16"}, "model = 'float16': must be left out"),
+        ({"bits": 2, "dtype": "float16"}, "dtype = 'float16': must be left out"),
     ],
 )
 def test_refuses_keys_that_do_not_fit(downlink: dict[str, Any], message: str) -> None:

@@ -309,7 +309,7 @@ class TestBatch:
     PROBLEM: ClassVar[dict[str, Any]] = {"kind": "least-squares", "samples": 20, "dimension": 30}
 
     def test_is_sent(self) -> None:
-        prepared = small("sampling.batch=3", problem=self.PROBLEM)
+        prepared = small("sampling.batch_size=3", problem=self.PROBLEM)
 
         welcome = decode_welcome(message(prepared, (4,)))
 
@@ -323,7 +323,7 @@ class TestBatch:
         assert welcome.group(small().data.train).batch is None
 
     def test_is_none_if_no_subset_has_more_samples(self) -> None:
-        prepared = small("sampling.batch=4", problem=self.PROBLEM)
+        prepared = small("sampling.batch_size=4", problem=self.PROBLEM)
 
         welcome = decode_welcome(message(prepared, (4,)))
 
@@ -339,7 +339,7 @@ class TestBatch:
             decode_welcome(welcome).group(prepared.data.train)
 
     def test_is_rejected_for_an_empty_subset(self) -> None:
-        prepared = small("sampling.batch=3", problem=self.PROBLEM)
+        prepared = small("sampling.batch_size=3", problem=self.PROBLEM)
         train = {**prepared.data.train, "sizes": np.array([8, 0, 4, 4, 4])}
         welcome = decode_welcome(message(prepared, (4,)))
 
