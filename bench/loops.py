@@ -122,7 +122,7 @@ class Gradients:
         import torch
         from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-        from comlad.problems._torch_modules import cnn
+        from comlad.problems._pytorch.modules import cnn
 
         torch.set_num_threads(1)
         module, images = cnn((1, 28, 28), 10), torch.rand(self.batch, 1, 28, 28)

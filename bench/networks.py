@@ -110,7 +110,7 @@ def _plain_loops(batches: list[tuple[Any, Any]]) -> dict[str, _Function]:
     """The gradients of all batches, with PyTorch's own threads or with one batch in each thread."""
     import torch
 
-    from comlad.problems._torch_modules import cnn
+    from comlad.problems._pytorch.modules import cnn
 
     cores = os.cpu_count() or 1
     modules = [cnn((1, 28, 28), 10) for _ in batches]

@@ -99,13 +99,13 @@ class LanguageModel(Pretrained):
 
     def objective(self, data: Data) -> Objective:
         with importing_extra("models"):
-            from comlad.problems._torch_tokens import TokenObjective
+            from comlad.problems._pytorch.tokens import TokenObjective
 
             return TokenObjective(data, self)
 
     def _tokenize(self, text: str) -> Sequence[int]:
         with importing_extra("models"):
-            from comlad.problems._transformers import load_tokenizer
+            from comlad.problems._pytorch.huggingface import load_tokenizer
 
             tokenizer = load_tokenizer(self)
         requirement = "needs the key tokenizer to read a text, or token ids as data"

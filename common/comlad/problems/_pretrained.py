@@ -178,7 +178,7 @@ class Vision(Pretrained):
 
     def objective(self, data: Data) -> Objective:
         with importing_extra("models"):
-            from comlad.problems._torch_images import ImageObjective
+            from comlad.problems._pytorch.images import ImageObjective
 
             return ImageObjective(data, self)
 

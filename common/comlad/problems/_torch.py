@@ -115,14 +115,14 @@ class Torch(NeuralNetwork):
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         if self.standardize is None and len(shape) == 1 and is_reference(self.model):
             with importing_extra("torch"):
-                from comlad.problems._torch_network import has_embedding
+                from comlad.problems._pytorch.network import has_embedding
 
                 return not has_embedding(self.model)
         return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:
         with importing_extra("torch"):
-            from comlad.problems._torch_labels import LabelObjective
+            from comlad.problems._pytorch.labels import LabelObjective
 
             return LabelObjective(data, self, self.loss)
 

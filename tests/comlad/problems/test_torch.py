@@ -111,7 +111,7 @@ class TestGradients:
         x = start(network)
         whole = network.gradients(x, np.arange(N))
 
-        monkeypatch.setattr("comlad.problems._torch_objective._MAX_CHUNK", 4)
+        monkeypatch.setattr("comlad.problems._pytorch.objective._MAX_CHUNK", 4)
 
         assert objective().gradients(x, np.arange(N)) == pytest.approx(whole, abs=1e-5)
 

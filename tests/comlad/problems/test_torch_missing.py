@@ -13,7 +13,7 @@ HINT = r"not installed: pip install 'comlad\[torch\]'.*/whl/cpu"
 def test_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     for module in ("labels", "objective", "network", "modules"):
-        monkeypatch.delitem(sys.modules, f"comlad.problems._torch_{module}", raising=False)
+        monkeypatch.delitem(sys.modules, f"comlad.problems._pytorch.{module}", raising=False)
 
     with pytest.raises(ConfigError, match=HINT):
         PROBLEMS.read({"kind": "torch"}).objective(Data({}))

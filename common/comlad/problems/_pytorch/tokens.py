@@ -16,9 +16,14 @@ from comlad.datasets import IGNORED, PADDING, Data
 from comlad.errors import ConfigError
 from comlad.problems._language_model import LanguageModel
 from comlad.problems._protocol import Vector
-from comlad.problems._torch_network import Forward
-from comlad.problems._torch_objective import TorchObjective
-from comlad.problems._transformers import load_module, load_tokenizer, save_adapter, with_lora
+from comlad.problems._pytorch.huggingface import (
+    load_module,
+    load_tokenizer,
+    save_adapter,
+    with_lora,
+)
+from comlad.problems._pytorch.network import Forward
+from comlad.problems._pytorch.objective import TorchObjective
 
 # The tokens of the sequences on which a module is tried.
 _EXAMPLE_LENGTH = 4

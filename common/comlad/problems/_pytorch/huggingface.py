@@ -15,7 +15,7 @@ from comlad.config import invalid, is_reference, loaded_function, require
 from comlad.datasets import listed
 from comlad.problems._model_files import check_model_files
 from comlad.problems._pretrained import Lora, Pretrained
-from comlad.problems._torch_network import first_line, new_module
+from comlad.problems._pytorch.network import first_line, new_module
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
 # The size of the files from which a model stays in bfloat16.

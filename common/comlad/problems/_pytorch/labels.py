@@ -15,10 +15,9 @@ from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import class_count, class_weights
 from comlad.problems._protocol import Vector
-from comlad.problems._scores import scores
-from comlad.problems._torch_clipping import SampleClipper
-from comlad.problems._torch_modules import LOSSES, MODULES, weighted_cross_entropy
-from comlad.problems._torch_network import (
+from comlad.problems._pytorch.clipping import SampleClipper
+from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
+from comlad.problems._pytorch.network import (
     Forward,
     Replica,
     checksum,
@@ -26,7 +25,8 @@ from comlad.problems._torch_network import (
     first_line,
     looks_up_codes,
 )
-from comlad.problems._torch_objective import P, TorchObjective
+from comlad.problems._pytorch.objective import P, TorchObjective
+from comlad.problems._scores import scores
 
 # Those of an image: up to red, green, blue and opacity.
 _MAX_CHANNELS = 4

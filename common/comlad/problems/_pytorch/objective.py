@@ -26,8 +26,8 @@ from comlad.errors import ConfigError
 from comlad.problems._linear_models import check_samples, subset_scales
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective, Vector
-from comlad.problems._torch import NeuralNetwork
-from comlad.problems._torch_network import (
+from comlad.problems._pytorch.huggingface import savable_part, save_whole
+from comlad.problems._pytorch.network import (
     Forward,
     Network,
     Replica,
@@ -36,7 +36,7 @@ from comlad.problems._torch_network import (
     first_line,
     use_threads,
 )
-from comlad.problems._transformers import savable_part, save_whole
+from comlad.problems._torch import NeuralNetwork
 from comlad.process.cores import available_cores
 
 T = TypeVar("T")

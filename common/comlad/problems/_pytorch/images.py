@@ -16,14 +16,14 @@ from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._pretrained import Vision
 from comlad.problems._protocol import Vector
-from comlad.problems._torch_labels import LabelObjective
-from comlad.problems._transformers import (
+from comlad.problems._pytorch.huggingface import (
     head_parameters,
     load_module,
     save_whole,
     with_lora,
     without_adapters,
 )
+from comlad.problems._pytorch.labels import LabelObjective
 
 # Pillow's numbers, which transformers uses.
 _RESAMPLE = {"bilinear": 2, "bicubic": 3}
