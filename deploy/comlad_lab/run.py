@@ -41,7 +41,7 @@ from comlad_server.checkpoints import (
     find_checkpoint,
     with_checkpoint_scales,
 )
-from comlad_server.page import Page
+from comlad_server.dashboard import Dashboard
 from comlad_server.result_files import Results
 
 __all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared"]
@@ -224,7 +224,7 @@ def run_prepared(
         Results(directory, prepared.experiment, resumed) as results,
     ):
         if has_page:
-            page = Page(_PAGE)
+            page = Dashboard(_PAGE)
             page_end.enter_context(page.served(directory))
             watch({"event": "page", "url": page.url})
         summary = run_inprocess(

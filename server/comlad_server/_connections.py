@@ -176,7 +176,7 @@ class Connections:
 
     def note_arithmetic(self, event: Event) -> None:
         """Log and record an event of `Fingerprints`, unless it is known from an earlier stream."""
-        if self.claims.set_build(event["devices"], event["build"], event["event"] == "unlike"):
+        if self.claims.set_build(event["devices"], event["build"], event["event"] == "arithmetic_mismatch"):
             self._observe(event)
 
     def set_ready(self, stream: Stream) -> None:

@@ -55,8 +55,8 @@ class Fingerprints:
             return None
         fields = {"devices": list(devices), "build": printable(claimed.build) or "unknown build"}
         if claimed.fingerprint == own:
-            return {"event": "alike", **fields}
-        return {"event": "unlike", **fields, "effect": self._effect()}
+            return {"event": "arithmetic_match", **fields}
+        return {"event": "arithmetic_mismatch", **fields, "effect": self._effect()}
 
     async def _was_alike(self, build: str) -> bool:
         if build not in self._first_of_build:

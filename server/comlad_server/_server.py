@@ -27,8 +27,8 @@ from comlad_server._tls import choose_transport, server_credentials
 from comlad_server._training import TrainingRun
 from comlad_server._transport import connection_limit, transport_options
 from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
+from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations
-from comlad_server.page import Page
 from comlad_server.result_files import Results
 
 logger = logging.getLogger(__name__)
@@ -133,7 +133,7 @@ async def serve(
     peers = Peers(options.keys)
     page = None
     if options.page is not None:
-        page = Page(options.page, options.keys, options.page_public)
+        page = Dashboard(options.page, options.keys, options.page_public)
     links = LinkCounter() if options.count_link else None
     resumed = None
     if options.resume:

@@ -231,7 +231,7 @@ class TrainingService:
                 if event := await self._fingerprints.compare(stream.devices, counts.arithmetic):
                     self._connections.note_arithmetic(event)
                 if self._audits is not None:
-                    is_alike = event is not None and event["event"] == "alike"
+                    is_alike = event is not None and event["event"] == "arithmetic_match"
                     self._audits.admit(counts, is_alike=is_alike)
                 self._connections.claims.set_counts(stream.devices, counts)
                 stream.set_model(counts.model_id)

@@ -156,7 +156,7 @@ def test_devices_with_a_part_of_the_data_are_alike(tmp_path: Path, sampling: Any
     with loopback_server(NINE | fixed, tmp_path) as server, server.devices([0], range(8, 0, -1)):
         summary = server.finish()
 
-    assert server.count("alike") == 2
+    assert server.count("arithmetic_match") == 2
     assert "unlike" not in summary
 
 

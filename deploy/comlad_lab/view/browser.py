@@ -8,7 +8,7 @@ from pathlib import Path
 from threading import Thread
 
 from comlad.errors import ConfigError
-from comlad_server.page import Page
+from comlad_server.dashboard import Dashboard
 
 __all__ = ["free_page", "open_browser", "show_runs"]
 
@@ -26,7 +26,7 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
     """
     if not directory.is_dir():
         raise ConfigError(f"{directory}: must be the directory of a run, or of several")
-    page = free_page() if listen is None else Page(listen)
+    page = free_page() if listen is None else Dashboard(listen)
     with suppress(KeyboardInterrupt), page.served(None, directory):
         print(f"page: {page.url} until Ctrl-C", flush=True)
         if in_browser:
@@ -34,12 +34,12 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
         page.wait()
 
 
-def free_page() -> Page:
+def free_page() -> Dashboard:
     """A page at port 8080 of this machine, or at a free one if that is in use."""
     try:
-        return Page("127.0.0.1:8080")
+        return Dashboard("127.0.0.1:8080")
     except ConfigError:
-        return Page("127.0.0.1:0")
+        return Dashboard("127.0.0.1:0")
 
 
 def open_browser(url: str) -> None:

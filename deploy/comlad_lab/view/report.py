@@ -19,7 +19,7 @@ from comlad_deploy.files import write_text
 from comlad_lab.replay import Replay, replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
-from comlad_server.page import write_page
+from comlad_server.dashboard import write_page
 
 __all__ = ["report"]
 

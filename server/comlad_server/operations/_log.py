@@ -29,8 +29,8 @@ _LINES: dict[str, tuple[int, str]] = {
     "resumed": (logging.INFO, "continuing with round {round}, from {file}"),
     "waiting": (logging.WARNING, "waiting for devices {devices}"),
     "started": (logging.INFO, "starting with round {round}"),
-    "alike": (logging.INFO, "devices {devices} compute the same bits as the server"),
-    "unlike": (logging.WARNING, "devices {devices} compute other last bits: {build}; {effect}"),
+    "arithmetic_match": (logging.INFO, "devices {devices} compute the same bits as the server"),
+    "arithmetic_mismatch": (logging.WARNING, "devices {devices} compute other last bits: {build}; {effect}"),
     "ready": (logging.INFO, "devices {devices} are ready"),
     "not_ready": (
         logging.WARNING,

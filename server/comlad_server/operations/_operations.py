@@ -12,11 +12,11 @@ from comlad.runs import RunState
 from comlad_server._events import Event, Observer, fan_out
 from comlad_server._peers import Peers
 from comlad_server.checkpoints import Checkpoint
+from comlad_server.dashboard import Dashboard
 from comlad_server.operations._log import EventLog, log_table
 from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._services import HealthService, WatchService
 from comlad_server.operations._tracker import StatusTracker
-from comlad_server.page import Page
 
 
 class Operations:
@@ -37,7 +37,7 @@ class Operations:
         self._health = HealthService()
         log = EventLog(experiment.devices.count)
         self._is_healthy = False  # whether devices can connect
-        self._page: Page | None = None
+        self._page: Dashboard | None = None
         self._tables: asyncio.Task[None] | None = None
         self.observe = fan_out([self._tracker.observe, log.observe, observer, self._set_health])
 
@@ -70,7 +70,7 @@ class Operations:
             yield metrics
 
     @asynccontextmanager
-    async def shown_on(self, page: Page | None, directory: Path) -> AsyncIterator[None]:
+    async def shown_on(self, page: Dashboard | None, directory: Path) -> AsyncIterator[None]:
         """Serve a page, if there is one, while the block runs, and let it show how the run ended.
 
         Args:

@@ -7,7 +7,7 @@ from comlad.config import require
 from comlad_lab.study import Changes, Runner, RunOptions, finish_study
 from comlad_lab.study.shipped import study_file
 from comlad_lab.view.browser import free_page
-from comlad_server.page import write_page
+from comlad_server.dashboard import write_page
 
 __all__ = ["demo"]
 

@@ -3,7 +3,7 @@
 // outside only becomes the text of an element, never HTML.
 
 const inlined = JSON.parse(find('views').textContent);
-const views = new Map(); // by the id of the run, as comlad_server.page._contents gives them
+const views = new Map(); // by the id of the run, as comlad_server.dashboard._contents gives them
 let runs = []; // {id, name, state, closed, rounds} of all runs, the newest first
 let shown; // the id of the run on the page
 const compared = new Set(); // ids of others whose curves are drawn

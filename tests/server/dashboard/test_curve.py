@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from comlad_server.page._curve import Curve
+from comlad_server.dashboard._curve import Curve
 
 
 @pytest.mark.parametrize("rounds", [1, 999, 1000, 1001, 50_000])

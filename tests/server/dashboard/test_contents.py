@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from run_files import RunFiles
 
-from comlad_server.page._contents import RunContents, find_runs
+from comlad_server.dashboard._contents import RunContents, find_runs
 
 
 @pytest.fixture

@@ -27,10 +27,10 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import parse_qs, unquote
 
 from comlad.errors import ComladError, describe_exception
-from comlad_server.page._access import Access, TlsKeys
+from comlad_server.dashboard._access import Access, TlsKeys
 
 if TYPE_CHECKING:  # it needs much memory, and is imported at the first request
-    from comlad_server.page._views import Update, View, Views
+    from comlad_server.dashboard._views import Update, View, Views
 
 logger = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ import pytest
 from cluster import PATIENCE_S
 
 from comlad_deploy.keys import make_keys, revoke_keys
-from comlad_server.page import Page
-from comlad_server.page._access import Access, TlsKeys
-from comlad_server.page._http import PageServer, Site
-from comlad_server.page._process import listening
-from comlad_server.page._views import Views
+from comlad_server.dashboard import Dashboard
+from comlad_server.dashboard._access import Access, TlsKeys
+from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._process import listening
+from comlad_server.dashboard._views import Views
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def test_the_url_has_a_token_unless_the_address_is_loopback_or_public(
 ) -> None:
     own = keys / "server" if options.pop("keys", False) else None
 
-    page = Page(address, own, **options)
+    page = Dashboard(address, own, **options)
     page.end()
 
     assert page.url.startswith(start)

@@ -8,7 +8,7 @@ from string import Template
 from typing import Any
 
 from comlad.errors import ConfigError
-from comlad_server.page._contents import RunContents
+from comlad_server.dashboard._contents import RunContents
 
 _SCRIPTS = ("text", "run", "curves", "distances", "devices", "page")
 _STATIC = Path(__file__).with_name("static")
@@ -20,7 +20,7 @@ def live_document() -> str:
 
 
 def write_page(out: Path, runs: Sequence[Path]) -> Path:
-    """Write page.html to a directory; see `comlad_server.page.write_page`."""
+    """Write page.html to a directory; see `comlad_server.dashboard.write_page`."""
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
     path = out / "page.html"

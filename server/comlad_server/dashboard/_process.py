@@ -23,7 +23,7 @@ from typing import Any
 
 from comlad.config import SERVER, check_address, is_loopback, read_keys
 from comlad.errors import ConfigError
-from comlad_server.page._access import is_address
+from comlad_server.dashboard._access import is_address
 from comlad_server.side_process import SideProcess
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class PageSettings:
     keys: str
 
 
-class Page:
+class Dashboard:
     """The page at an address, which is bound at once. `start` begins to serve it.
 
     Args:
@@ -121,7 +121,7 @@ class Page:
 
         warn = partial(logger.warning, "the page failed, which does not matter to the run: %s")
         listener = self._listener.fileno()
-        self._process = SideProcess(["comlad_server.page", str(listener)], warn, answer, [listener])
+        self._process = SideProcess(["comlad_server.dashboard", str(listener)], warn, answer, [listener])
         self._listener.close()
 
     def wait(self) -> None:

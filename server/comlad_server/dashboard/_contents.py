@@ -10,7 +10,7 @@ from typing import Any
 from comlad.config import read_fields
 from comlad.experiment import Devices, byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading
-from comlad_server.page._curve import Curve
+from comlad_server.dashboard._curve import Curve
 
 _MEAN_ROUNDS = 10
 

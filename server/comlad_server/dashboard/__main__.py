@@ -6,10 +6,10 @@ import threading
 import time
 from pathlib import Path
 
-from comlad_server.page import write_page
-from comlad_server.page._access import Access, TlsKeys
-from comlad_server.page._http import PageServer, Site
-from comlad_server.page._process import RunLink
+from comlad_server.dashboard import write_page
+from comlad_server.dashboard._access import Access, TlsKeys
+from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._process import RunLink
 from comlad_server.side_process import run_beside
 
 # How long the page of a short run stays for a browser that has just been opened, from its start.
@@ -26,8 +26,8 @@ def main(link: socket.socket, listener: str) -> None:
     directory = Path(settings.run) if settings.run else None
 
     def open_site() -> Site:
-        from comlad_server.page._document import live_document
-        from comlad_server.page._views import Views
+        from comlad_server.dashboard._document import live_document
+        from comlad_server.dashboard._views import Views
 
         views = Views(Path(settings.root), directory, run.status, run.is_over)
         return Site(live_document(), views)
@@ -44,7 +44,7 @@ def main(link: socket.socket, listener: str) -> None:
     try:
         if directory is not None:
             write_page(directory)
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from `Page.hurry`
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from `Dashboard.hurry`
             if not run.is_hurried:
                 server.has_shown_end.wait(max(started_s + _FIRST_LOOK_S - time.monotonic(), 0.0))
     finally:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError
 from comlad.runs import read_summary
-from comlad_server.page._contents import RunContents, find_runs
+from comlad_server.dashboard._contents import RunContents, find_runs
 
 # The shortest time between two looks at the files of a run, or at all directories.
 _INTERVAL_S = 1.0

@@ -14,8 +14,8 @@ from run_files import RunFiles
 
 from comlad.experiment import prepare
 from comlad_lab.run import run_prepared
-from comlad_server.page import _views
-from comlad_server.page._views import Views
+from comlad_server.dashboard import _views
+from comlad_server.dashboard._views import Views
 
 
 def no_status() -> None:

@@ -11,11 +11,11 @@ import pytest
 from browser import Browser, needs_chromium, open_browser
 from run_files import RunFiles
 
-from comlad_server.page import write_page
-from comlad_server.page._access import Access
-from comlad_server.page._document import live_document
-from comlad_server.page._http import PageServer, Site
-from comlad_server.page._views import Views
+from comlad_server.dashboard import write_page
+from comlad_server.dashboard._access import Access
+from comlad_server.dashboard._document import live_document
+from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._views import Views
 
 pytestmark = needs_chromium
 

@@ -5,9 +5,9 @@ That process imports `_views` and `_document`, which need most of its memory, wh
 
 from pathlib import Path
 
-from comlad_server.page._process import Page
+from comlad_server.dashboard._process import Dashboard
 
-__all__ = ["Page", "write_page"]
+__all__ = ["Dashboard", "write_page"]
 
 
 def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
@@ -21,6 +21,6 @@ def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
     Raises:
         ConfigError: A directory has no results of a run, or the file cannot be written.
     """
-    from comlad_server.page._document import write_page
+    from comlad_server.dashboard._document import write_page
 
     return write_page(out or directory, [directory, *others])

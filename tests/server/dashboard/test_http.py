@@ -13,10 +13,10 @@ import pytest
 from cluster import PATIENCE_S, wait_until
 
 from comlad.errors import ConfigError
-from comlad_server.page import _http
-from comlad_server.page._access import Access
-from comlad_server.page._http import PageServer, Site
-from comlad_server.page._views import Update, Views
+from comlad_server.dashboard import _http
+from comlad_server.dashboard._access import Access
+from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._views import Update, Views
 
 DOCUMENT = "<!doctype html><script>start()</script>"
 
