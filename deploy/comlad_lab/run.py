@@ -42,6 +42,7 @@ from comlad_server.checkpoints import (
     with_checkpoint_scales,
 )
 from comlad_server.dashboard import Dashboard
+from comlad_server.output_directory import check_no_results, default_directory, finished_summary
 from comlad_server.result_files import Results
 
 __all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared"]
@@ -97,6 +98,7 @@ def run_file(
     checkpoint_options: CheckpointOptions,
     track: Kind | None,
     in_browser: bool,
+    overwrite: bool = False,
 ) -> None:
     """Run an experiment file and print its summary."""
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
@@ -105,7 +107,9 @@ def run_file(
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    directory = out or Path("out", experiment.name)
+    directory = out or default_directory(
+        experiment.name, resume=checkpoint_options.resume, overwrite=overwrite
+    )
     if checkpoint_options.resume:
         prepared = with_checkpoint_scales(directory, prepared, checkpoint_options.resume_from)
     attended = undecoded = None
@@ -153,6 +157,7 @@ def run_file(
                 participation=attended,
                 checkpoint_options=checkpoint_options,
                 has_page=in_browser,
+                overwrite=overwrite,
             )
         if undecoded is not None:
             _warn_of_other_decoding(undecoded, directory, experiment.rounds)
@@ -171,6 +176,7 @@ def run_prepared(
     participation: Sequence[Participation] | None = None,
     checkpoint_options: CheckpointOptions | None = None,
     has_page: bool = False,
+    overwrite: bool = False,
 ) -> dict[str, Any]:
     """Run an experiment; returns the contents of summary.json.
 
@@ -183,11 +189,23 @@ def run_prepared(
             it with the in-process engine.
         checkpoint_options: None: write no checkpoints, and resume no earlier run.
         has_page: Whether browsers of this machine can show the run; an event has the URL.
+        overwrite: Replace existing results instead of raising an error.
     """
+    resume = checkpoint_options is not None and checkpoint_options.resume
+    resume_from = None if checkpoint_options is None else checkpoint_options.resume_from
+    if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
+        logger.warning("the run in %s has already finished; keeping its results", directory)
+        return summary
+    resumed = find_checkpoint(directory, prepared, resume_from) if resume else None
+    if not overwrite:
+        check_no_results(directory, resumed, resume=resume)
     if engine == "processes":
+        del resumed  # the server reads the checkpoint itself
         arguments, state = ["--checkpoint-every", "0"], None
         if checkpoint_options is not None:
             arguments, state = checkpoint_options.arguments, directory / _DEVICE_STATES
+        if overwrite:
+            arguments.append("--overwrite")
         if has_page:
             arguments += ["--page", _PAGE]
 
@@ -210,18 +228,15 @@ def run_prepared(
         _drop_large_states(prepared, directory, summary)
         return summary
     local_group(prepared)  # refuses `[attack] command` before anything is written
-    resumed = checkpoints = None
+    checkpoints = None
     if checkpoint_options is not None:
         checkpoints = Checkpoints(directory, prepared, checkpoint_options.every)
-        if checkpoint_options.resume:
-            resume_from = checkpoint_options.resume_from
-            resumed = find_checkpoint(directory, prepared, resume_from)
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
         ExitStack() as page_end,  # after the others, so that an interrupt ends it at once
         defer_interrupts() as check_signals,
-        Results(directory, prepared.experiment, resumed) as results,
+        Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
     ):
         if has_page:
             page = Dashboard(_PAGE)

@@ -36,7 +36,15 @@ fi
 echo "cluster-demo: Docker engine $answer, $("${compose[@]}" version --short)"
 
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
-rm -rf "$OUT"/report.{txt,json} "$OUT/page.html" "$OUT/run" "$OUT/comparison"
+number=1
+while [[ -e $OUT/earlier-$number ]]; do number=$((number + 1)); done
+for file in "$OUT"/{report.txt,report.json,page.html,run,comparison}; do
+  if [[ -e $file ]]; then
+    mkdir -p "$OUT/earlier-$number"
+    mv "$file" "$OUT/earlier-$number"
+  fi
+done
+[[ ! -e $OUT/earlier-$number ]] || echo "cluster-demo: moved the previous results to $OUT/earlier-$number"
 
 down() {
   "${compose[@]}" down --volumes --remove-orphans >/dev/null 2>&1 \

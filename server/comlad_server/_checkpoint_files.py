@@ -1,12 +1,11 @@
-"""The files of checkpoints.
+"""The file format of checkpoints.
 
-A checkpoint is an .npz with the arrays of a snapshot and the rest as JSON, followed by the SHA-256
-of all that, since an .npz has no checksum for some of its bytes. It is written under another name
-and renamed when it is on the disk; the one before it is removed later. The newest checkpoint is
-therefore complete, even after `kill -9` or a power cut.
+A checkpoint is an .npz file with the snapshot's arrays and a JSON header, followed by a SHA-256
+of the whole file, because the zip format does not checksum every byte. It is flushed under a
+temporary name and then renamed, so the newest checkpoint is complete even after a power failure.
 
-A large model is an .npy file of its own beside that one, which has its digest. The result model.npy
-can then be another name of the same file.
+A large model is stored in a separate .npy file, whose digest is in the header. The final model.npy
+can then be a hard link to that file.
 """
 
 import json
@@ -33,14 +32,14 @@ _LARGE_BYTES = 2**24
 
 
 def checkpoint_path(directory: Path, rounds: int) -> Path:
-    """The checkpoint of a run's directory after so many rounds."""
+    """The path of a run's checkpoint after the given number of rounds."""
     return directory / "checkpoints" / f"round-{rounds:010}.npz"
 
 
 def write_checkpoint(
     path: Path, header: Mapping[str, Any], arrays: Mapping[str, NDArray[np.generic]]
 ) -> None:
-    """Write a checkpoint, or raise OSError and leave no part of it."""
+    """Write a checkpoint, or raise OSError and leave no partial file."""
     header, arrays = {"format": _FORMAT, **header}, dict(arrays)
     try:
         if arrays[_MODEL].nbytes >= _LARGE_BYTES:
@@ -58,7 +57,7 @@ def write_checkpoint(
 
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
-    """The header and the arrays of a checkpoint."""
+    """Read the header and the arrays of a checkpoint."""
     try:
         with path.open("rb") as file:
             _check_digest(file)
@@ -69,18 +68,23 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         if _MODEL in header:
             with (model := path.with_suffix(".npy")).open("rb") as file:
                 if _digest(file).hex() != header[_MODEL]:
-                    raise ValueError(f"{model.name} is not its model")
+                    raise ValueError(f"{model.name} does not match its digest")
             arrays[_MODEL] = np.load(model, allow_pickle=False)
     except FileNotFoundError as error:
-        lacking = f"needs its model, {error.filename}" if path.exists() else "does not exist"
-        raise ConfigError(lacking) from error
+        lacking = (
+            f"requires the missing file {error.filename}" if path.exists() else "does not exist"
+        )
+        raise ConfigError(lacking, code="unreadable") from error
     except (
         *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),
         *(zipfile.BadZipFile, zlib.error, RuntimeError),
     ) as error:
-        raise ConfigError(f"is damaged, or no checkpoint ({error})") from error
+        raise ConfigError(
+            f"is corrupt or is not a checkpoint ({error})", code="unreadable"
+        ) from error
     if version != _FORMAT:
-        raise ConfigError(f"has format {version!r}: this version of comlad reads {_FORMAT}")
+        message = f"has format {version!r}, but this version of comlad reads format {_FORMAT}"
+        raise ConfigError(message, code="unreadable")
     return header, arrays
 
 
@@ -91,7 +95,7 @@ def remove_checkpoint(path: Path) -> None:
 
 
 def drop_sent_model(directory: Path, rounds: int) -> None:
-    """Remove the downlink's w from a run's checkpoint, if any; a resumed run then sends x whole."""
+    """Remove the downlink state from a checkpoint; a resumed run then sends the full model."""
     path = checkpoint_path(directory, rounds)
     with suppress(OSError), np.load(path, allow_pickle=False) as members:
         kept = [name for name in members.files if not name.startswith("downlink/")]
@@ -100,9 +104,9 @@ def drop_sent_model(directory: Path, rounds: int) -> None:
 
 
 def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> None:
-    """Write a run's model after so many rounds; a large one shares the file of its checkpoint.
+    """Write the model, as a hard link to the checkpoint's model file if there is one.
 
-    If that is the final one, earlier checkpoints are removed.
+    A finished run with such a large model keeps only its last checkpoint.
     """
     checkpoint = checkpoint_path(path.parent, rounds)
     with suppress(OSError, ValueError, EOFError):  # no such file, or no hard links
@@ -117,14 +121,14 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
 
 
 def list_checkpoints(directory: Path) -> list[Path]:
-    """The checkpoints in a directory, the newest first."""
+    """List the checkpoints in a directory, newest first."""
     with suppress(OSError):
         return sorted((p for p in directory.iterdir() if _NAME.fullmatch(p.name)), reverse=True)
     return []
 
 
 def sync_directory(directory: Path) -> None:
-    """Wait until the names in a directory are on the disk."""
+    """Flush the entries of a directory to disk."""
     handle = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(handle)
@@ -140,7 +144,7 @@ def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 @contextmanager
 def _replacing(path: Path) -> Iterator[BinaryIO]:
-    """A new file, which gets this name when it is on the disk."""
+    """Open a temporary file that atomically replaces `path` once it is flushed."""
     with (draft := path.with_suffix(".draft")).open("w+b") as file:
         yield file
         file.flush()
@@ -162,5 +166,5 @@ def _check_digest(file: BinaryIO) -> None:
         digest.update(data)
         left -= len(data)
     if file.read() != digest.digest():
-        raise ValueError("its last 32 bytes are not the SHA-256 of the rest")
+        raise ValueError("its SHA-256 checksum is wrong")
     file.seek(0)

@@ -33,6 +33,7 @@ An event is a dict with its name as `event`, and these fields:
     warning       reason                  of the devices' scales or weights, or of the final model
     stopping      reason                  no further round will close
     stopped       reason, resumable       the run ended before its last round
+    already_finished directory           --resume found a finished run
     finished      directory               all rounds are closed
     staying       devices, seconds        have missed the end; the server waits for them so long
     told          devices                 joined after the end, and were told of it

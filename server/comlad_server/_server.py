@@ -17,7 +17,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.process.grpc_settings import KEEPALIVE_S, check_keepalive
 from comlad.process.signals import exit_in_time, handle_signals
-from comlad.runs import check_steps
+from comlad.runs import RunReader, check_steps
 from comlad_server._events import Observer, event_printer
 from comlad_server._late_devices import LateDevices
 from comlad_server._link import LinkCounter
@@ -29,36 +29,22 @@ from comlad_server._transport import connection_limit, transport_options
 from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
 from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations
+from comlad_server.output_directory import finished_summary
 from comlad_server.result_files import Results
 
 logger = logging.getLogger(__name__)
 
-# How long open calls may take when the server stops.
+# Time that open calls get to finish when the server stops.
 _GRACE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The options of comlad-server besides the experiment.
+    """The command-line options of comlad-server; see its --help.
 
     Args:
-        listen: HOST:PORT for devices and watchers.
-        out: The directory for results; untouched if the address cannot be listened on.
-        as_json: Whether events are printed on stdout as JSON lines, not as text.
-        count_link: Whether the network interfaces carry this run only, and are counted.
-        checkpoint_every: Rounds between two checkpoints; 0: none are written.
-        resume: Whether to continue the run in `out`, if it has a checkpoint.
-        resume_from: The checkpoint to continue from (default: the newest).
-        keys: The directory of the server's keys; None: no TLS.
-        insecure: Whether other hosts may connect without TLS.
-        metrics: HOST:PORT for Prometheus; None: no metrics.
-        page: HOST:PORT for browsers; None: no page.
-        page_public: Whether the page needs no token, and has no TLS.
-        table_s: Seconds between two tables of the devices in the log; None: no tables.
-        keepalive_s: Seconds between pings on an idle connection.
-        stay_s: The longest wait after the run for devices that have missed its end; None: the
-            server stays until it is stopped.
-        json_log: Whether the log is JSON. No text is printed then: containers merge the two.
+        stay_s: Time to wait for devices that missed the end of the run; None with --hold.
+        json_log: Suppresses text on stdout, because containers merge it with the JSON log.
     """
 
     listen: str
@@ -77,22 +63,25 @@ class ServerOptions:
     keepalive_s: float = KEEPALIVE_S
     stay_s: float | None = 0.0
     json_log: bool = False
+    overwrite: bool = False
 
     def __post_init__(self) -> None:
         check_address("--listen", self.listen)
         check_keepalive(self.keepalive_s)
         every, table_s = self.checkpoint_every, self.table_s
-        require(every >= 0, "--checkpoint-every", every, "must be at least 1, or 0 for none")
+        require(
+            every >= 0, "--checkpoint-every", every, "must be at least 0", "0 disables checkpoints"
+        )
         if self.stay_s is not None:
-            require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be seconds from 0")
+            require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")
         if self.page_public and self.page is None:
-            raise ConfigError("--page-public: must be with --page")
+            raise ConfigError("--page-public requires --page", key="--page", code="missing")
         if table_s is not None:
-            require(0 < table_s < math.inf, "--table", table_s, "must be seconds above 0")
+            require(0 < table_s < math.inf, "--table", table_s, "must be positive")
 
 
 async def run_program(prepared: Prepared, options: ServerOptions) -> None:
-    """Serve in an event loop of its own; events are printed on stdout, and signals stop the run."""
+    """Serve as a program: print events on stdout, and stop the run on a signal."""
     loop, reason = asyncio.get_running_loop(), asyncio.Future[str]()
 
     def on_signal(number: signal.Signals) -> None:
@@ -116,16 +105,13 @@ async def serve(
     observer: Observer,
     accept_stop: Callable[[Callable[[str], None]], None],
 ) -> dict[str, Any]:
-    """Listen, train with the devices that connect, and stop; returns the contents of summary.json.
+    """Train with the devices that connect, and return the contents of summary.json.
 
     Args:
-        prepared: The experiment.
-        options: The options of comlad-server.
-        observer: Called with the events of the run.
-        accept_stop: Called with the function that ends the run early, for a reason.
+        accept_stop: Receives a function that stops the run early with a given reason.
 
     Raises:
-        ConfigError: An option cannot be used: an address, the keys, `out`, or `count_link`.
+        ConfigError: An option cannot be used.
         RoundError: The run ended before its last round.
     """
     transport = choose_transport(options.listen, options.keys, options.insecure)
@@ -135,8 +121,10 @@ async def serve(
     if options.page is not None:
         page = Dashboard(options.page, options.keys, options.page_public)
     links = LinkCounter() if options.count_link else None
-    resumed = None
-    if options.resume:
+    resumed = finished = None
+    if options.resume and options.resume_from is None:
+        finished = finished_summary(options.out, prepared)
+    if options.resume and finished is None:
         prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
         resumed = find_checkpoint(options.out, prepared, options.resume_from)
     max_connections = connection_limit(prepared)
@@ -150,7 +138,24 @@ async def serve(
             operations.offered_by(server, options.metrics, options.table_s) as metrics,
             AsyncExitStack() as afterwards,
         ):
-            with Results(options.out, prepared.experiment, resumed, options.resume) as results:
+            if finished is not None:
+                late = LateDevices(operations.observe)
+                late.answer_on(server, prepared, peers, finished["rounds"])
+                accept_stop(lambda _: late.stop())
+                operations.restore(RunReader(options.out).read())
+                await server.start()
+                operations.observe_start(address, metrics)
+                for kind in ("already_finished", "finished"):
+                    operations.observe({"event": kind, "directory": str(options.out)})
+                await _stay(late, options.stay_s, operations, peers)
+                return finished
+            with Results(
+                options.out,
+                prepared.experiment,
+                resumed,
+                options.resume,
+                overwrite=options.overwrite,
+            ) as results:
                 checkpoints = Checkpoints(options.out, prepared, options.checkpoint_every)
                 run = TrainingRun(
                     prepared,
@@ -170,9 +175,7 @@ async def serve(
                 late = run.connections.late
                 afterwards.push_async_callback(_stay, late, options.stay_s, operations, peers)
                 await server.start()
-                operations.observe({"event": "listening", "address": address})
-                if metrics is not None:
-                    operations.observe({"event": "metrics", "address": metrics})
+                operations.observe_start(address, metrics)
                 async with operations.shown_on(page, options.out):
                     async with peers.followed(operations.observe):
                         summary = await run.run()
@@ -185,7 +188,7 @@ async def serve(
 async def _stay(
     late: LateDevices, seconds: float | None, operations: Operations, peers: Peers
 ) -> None:
-    """Answer late devices after a run that cannot go on. Its results are complete by now."""
+    """Keep answering late devices after the final results are written."""
     if late.finished is not None and seconds != 0:
         await operations.end()
         async with peers.followed(operations.observe):
@@ -195,7 +198,7 @@ async def _stay(
 def _listen(
     server: grpc.aio.Server, address: str, credentials: grpc.ServerCredentials | None
 ) -> str:
-    """Bind the server to HOST:PORT; returns the address with the port that port 0 became."""
+    """Bind the server to HOST:PORT, and return the address with the actual port."""
     try:
         if credentials is None:
             port = server.add_insecure_port(address)
@@ -203,15 +206,14 @@ def _listen(
             port = server.add_secure_port(address, credentials)
     except RuntimeError as error:
         raise ConfigError(
-            f"--listen {address}: the port is in use, or the address is not this machine's"
+            f"cannot listen on {address}: the port is in use, or the address is not local",
+            key="--listen",
+            code="unavailable",
         ) from error
     return f"{address.rpartition(':')[0]}:{port}"
 
 
 async def _wait_for_calls() -> None:
-    """Wait for the tasks of calls, which end some steps after the server.
-
-    If the event loop closed before, it would cancel them, and gRPC would print a traceback.
-    """
+    """Wait for the remaining call tasks; gRPC prints a traceback if the loop cancels them."""
     if calls := asyncio.all_tasks() - {asyncio.current_task()}:
         await asyncio.wait(calls, timeout=_GRACE_S)

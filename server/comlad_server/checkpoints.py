@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from comlad.config import invalid
 from comlad.datasets import open_columns
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, python_files, with_earlier_scales
@@ -205,11 +204,12 @@ def find_checkpoint(
     try:
         checkpoint, earlier_crc32 = _read(path, experiment)
     except ConfigError as error:
-        raise ConfigError(
-            f"checkpoint {path}: {error}{older_checkpoint_hint(path, experiment)}"
-        ) from error
+        hint = older_checkpoint_hint(path, experiment)
+        message = f"checkpoint {path} {error}{hint}"
+        raise ConfigError(message, key=error.key, code=error.code) from error
     if earlier_crc32 != data_crc32:
-        raise ConfigError(f"checkpoint {path}: was written with other data: must be the same")
+        message = f"checkpoint {path} was written with different training data"
+        raise ConfigError(message, code="mismatch")
     return checkpoint
 
 
@@ -239,7 +239,7 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
         if older.name < path.name:
             with suppress(ConfigError):
                 _read(older, experiment)
-                return f"; the one before it can be used: --resume-from {older}"
+                return f"; use the previous checkpoint with --resume-from {older}"
     return ""
 
 
@@ -270,20 +270,21 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     _check_settings(header["experiment"], json.loads(json.dumps(fixed_settings(experiment))))
     for path_of_code, text_digest in _file_digests(experiment).items():
         if header.get("files", {}).get(path_of_code) != text_digest:
-            raise ConfigError(f"was written with another text of {path_of_code}: must be the same")
+            raise ConfigError(f"was written before {path_of_code} changed", code="mismatch")
     snapshot = Snapshot(header["round"], arrays, header["summary"])
     ledger, closing = snapshot.ledger(), experiment.audit.closing if experiment.audit else 0
     if snapshot.round > experiment.rounds + closing * len(ledger.findings if ledger else ()):
         raise ConfigError(
-            f"is of round {snapshot.round}: the experiment must have at least as many rounds, "
-            f"found {experiment.rounds}"
+            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}",
+            key="rounds",
+            code="mismatch",
         )
     checkpoint = Checkpoint(snapshot, header["rounds_bytes"], header["totals"], path)
     return checkpoint, header["data_crc32"]
 
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
-    """Raise ConfigError for the first setting that is not as in the checkpoint's run."""
+    """Raise ConfigError for the first setting that differs from the checkpoint's."""
     for name in {**present, **earlier}:
         old, new, key = earlier.get(name), present.get(name), name
         if old == new:
@@ -291,14 +292,18 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
         if isinstance(old, dict) and isinstance(new, dict):
             changed = next(k for k in {"kind": None} | new | old if old.get(k) != new.get(k))
             old, new, key = old.get(changed), new.get(changed), f"[{name}] {changed}"
-        right = "left out" if old is None else repr(old)
-        if key == "rounds" and "privacy" in earlier:
-            reason = "with [privacy] other rounds are a new promise; begin a run with start_from, "
-            reason += "which devices join anew if their ledgers allow it"
-            raise invalid(key, new, f"must be {right}, as in the run of the checkpoint: {reason}")
-        requirement = (
-            f"must be {right}, as in the run of the checkpoint; only name, rounds, [evaluation], "
-            'deadline_s, too_few, repeats, samples, cap and, unless too_few = "skip", '
-            "quorum may differ"
+        hint = (
+            "a resumed run may change only name, rounds, [evaluation], deadline_s, too_few, "
+            'repeats, samples, cap and (unless too_few = "skip") quorum'
         )
-        raise invalid(key, new, requirement)
+        if key == "rounds" and "privacy" in earlier:
+            hint = (
+                "the privacy guarantee depends on the number of rounds, so start a new run with "
+                "start_from instead"
+            )
+        was, now = ("unset" if value is None else repr(value) for value in (old, new))
+        raise ConfigError(
+            f"was written with {key} = {was}, but it is now {now}; {hint}",
+            key=key.lstrip("[").replace("] ", "."),
+            code="mismatch",
+        )

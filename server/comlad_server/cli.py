@@ -31,31 +31,35 @@ __all__ = ["main"]
 
 logger = logging.getLogger(__name__)
 
-# The number of coordinates from which the buffers of messages take much memory.
+# From this number of coordinates on, message buffers use a significant amount of memory.
 _LARGE = 2**19
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the server; exits with 2 for invalid input and with 1 for a run that failed."""
+    """Run the server; the exit status is 2 for invalid input and 1 for a failed run."""
     options = _parser().parse_args(arguments)
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
     from comlad_server._server import ServerOptions, run_program
     from comlad_server.certificates import wait_for_clock
+    from comlad_server.output_directory import default_directory
 
-    # The number of BLAS threads changes the last bits of products.
+    # The number of BLAS threads affects floating-point rounding.
     threadpool_limits(1)
     try:
         experiment = read_experiment_file(options.experiment, options.set)
         experiment = _with_privacy_mode(experiment, simulates=options.simulate_privacy)
+        resume, overwrite = options.resume or options.resume_from is not None, options.overwrite
         server_options = ServerOptions(
             listen=options.listen,
-            out=options.out or Path("out", experiment.name),
+            out=options.out
+            or default_directory(experiment.name, resume=resume, overwrite=overwrite),
             as_json=options.json,
             count_link=options.count_link,
             checkpoint_every=options.checkpoint_every,
-            resume=options.resume or options.resume_from is not None,
+            resume=resume,
+            overwrite=overwrite,
             resume_from=options.resume_from,
             keys=options.keys,
             insecure=options.insecure,
@@ -70,7 +74,7 @@ def main(arguments: list[str] | None = None) -> None:
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))
         prepared = prepare(experiment)
-        prepared.check_weights()  # its warnings follow once the devices are there
+        prepared.check_weights()  # warnings are logged once the devices have joined
         for warning in run_warnings(prepared):
             logger.warning("%s", warning)
         if description := prepared.describe_data():
@@ -83,7 +87,7 @@ def main(arguments: list[str] | None = None) -> None:
         _set_memory(prepared, options.spool)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run_program(prepared, server_options))
-    except KeyboardInterrupt:  # before it listens
+    except KeyboardInterrupt:  # during startup
         sys.exit(130)
     except ConfigError as error:
         report_error("comlad-server", error, options.log_format)
@@ -91,25 +95,27 @@ def main(arguments: list[str] | None = None) -> None:
     except (RoundError, OSError) as error:  # OSError: for instance a full disk
         report_error("comlad-server", error, options.log_format)
         sys.exit(1)
-    except Exception as error:  # for instance in a rule from a Python file
+    except Exception as error:  # for instance in a custom aggregator
         logger.debug("failed", exc_info=True)
         report_error("comlad-server", describe_exception(error), options.log_format)
         sys.exit(1)
 
 
 def _set_memory(prepared: Prepared, spool: Path | None) -> None:
-    """Choose between time and memory for large replies and for freed arrays."""
+    """Configure the allocator and the spool directory for large replies."""
     try:
         spool_to(spool)
     except OSError as error:
-        raise ConfigError(f"--spool {spool}: cannot write there ({error})") from error
+        raise ConfigError(
+            f"cannot write to {spool} ({error})", key="--spool", code="unwritable"
+        ) from error
     keep_freed_memory()
     if prepared.width >= _LARGE:
         share_freed_memory()
 
 
 def _with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
-    """The experiment, by default protected if it has [privacy] and devices have their own data."""
+    """Resolve [privacy] mode: "protected" by default if the data stays on the devices."""
     if (privacy := experiment.privacy) is None:
         return experiment
     if simulates:
@@ -138,26 +144,28 @@ def _parser() -> argparse.ArgumentParser:
         "--keys",
         type=Path,
         metavar="DIR",
-        help="directory of the server's key, or of all keys that comlad keys created; only "
-        "devices with a key of the same authority can connect",
+        help="certificate directory created by comlad keys, or its server/ subdirectory; enables "
+        "mutual TLS, so that only devices with a certificate from the same CA can connect",
     )
     parser.add_argument(
         "--insecure",
         action="store_true",
-        help="let other hosts connect without --keys: nothing is encrypted, and any host can act "
-        "as any device",
+        help="accept remote connections without TLS: traffic is unencrypted, and any host can "
+        "impersonate any device",
     )
     parser.add_argument(
         "--out",
         type=Path,
         metavar="DIR",
-        help="directory for the results (default: out/ and the experiment's name)",
+        help="output directory (default: out/NAME, or out/NAME-2 and so on if that has results)",
     )
+    parser.add_argument("--overwrite", action="store_true", help="replace the results in --out")
     parser.add_argument("--json", action="store_true", help="print events as JSON lines on stdout")
     parser.add_argument(
         "--resume",
         action="store_true",
-        help="resume the run in --out from its last checkpoint, if it has one",
+        help="resume the run in --out from its last checkpoint, or start it if there is none; a "
+        "finished run is left unchanged",
     )
     parser.add_argument(
         "--resume-from", type=Path, metavar="FILE", help="resume from this checkpoint"
@@ -167,33 +175,33 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=50,
         metavar="K",
-        help="rounds between two checkpoints; 0: none (default: %(default)s)",
+        help="rounds between checkpoints; 0 disables them (default: %(default)s)",
     )
     parser.add_argument(
         "--spool",
         type=Path,
         metavar="DIR",
-        help="keep replies of more than 4 MiB in temporary files of this directory, if those of a "
-        "round do not fit into memory",
+        help="store replies larger than 4 MiB in temporary files in this directory; use it if the "
+        "replies of one round do not fit in memory",
     )
     parser.add_argument(
         "--stay",
         type=float,
         default=60.0,
         metavar="SECONDS",
-        help="if devices are not connected at the end, wait at most this long to tell them that "
-        "the run is over; the results are written before (default: %(default)g)",
+        help="after writing the results, wait up to this long to tell disconnected devices that "
+        "the run is over (default: %(default)g)",
     )
     parser.add_argument(
         "--hold",
         action="store_true",
-        help="after the run, answer devices, watchers and requests for metrics until stopped",
+        help="after the run, keep serving devices, watchers and metrics until stopped",
     )
     parser.add_argument(
         "--count-link",
         action="store_true",
-        help="count the bytes of the network interfaces; needs Linux, and interfaces that carry "
-        "nothing but this run",
+        help="count bytes at the network interfaces; requires Linux and interfaces that carry no "
+        "other traffic",
     )
     parser.add_argument(
         "--metrics", metavar="HOST:PORT", help="serve Prometheus metrics over HTTP at this address"
@@ -201,13 +209,13 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--page",
         metavar="HOST:PORT",
-        help="show the run, and others beside its directory, in browsers at this address; the log "
-        "has the URL. At the end the page is kept in the file page.html of --out",
+        help="serve a dashboard of this run and of runs in sibling directories, and log its URL; a "
+        "copy is saved as page.html in --out",
     )
     parser.add_argument(
         "--page-public",
         action="store_true",
-        help="let everyone who can connect to --page read it: without a token and encryption",
+        help="serve the dashboard without a token and without TLS",
     )
     parser.add_argument(
         "--table",
@@ -218,8 +226,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--simulate-privacy",
         action="store_true",
-        help="if the experiment has [privacy], let the noise follow from the seed: the run can be "
-        "repeated, and protects nobody",
+        help="derive the [privacy] noise from the seed; the run is then reproducible, but provides "
+        "no privacy",
     )
     add_keepalive_option(parser)
     add_log_options(parser)

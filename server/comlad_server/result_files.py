@@ -1,4 +1,4 @@
-"""The files that a run leaves in its directory: see docs/results.md."""
+"""Write the result files of a run; see docs/results.md."""
 
 import fcntl
 import json
@@ -6,12 +6,11 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib.metadata import version
 from io import FileIO
 from pathlib import Path
 from platform import python_version
-from types import TracebackType
 from typing import Any
 
 import numpy as np
@@ -22,36 +21,29 @@ from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays, Objective, Pretrained
-from comlad.runs import RoundRecord, read_summary
+from comlad.runs import RoundRecord
 from comlad_server._checkpoint_files import save_model
 from comlad_server._sent_rounds import SENT_ROUNDS, SentRounds
-from comlad_server.audit_files import AUDITS, chained, last_link, remove_audits
+from comlad_server.audit_files import chained, last_link, remove_audits
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
+from comlad_server.output_directory import EXPORTED, FINAL_FILES, check_no_results
 
 __all__ = ["Results", "versions", "write_experiment_file"]
 
 logger = logging.getLogger(__name__)
 
-# The directory that `from_pretrained` loads.
-_EXPORTED = "fine-tuned"
-
 
 class Results:
-    """Writes experiment.toml at once, rounds.jsonl as rounds close, and the rest at the end.
-
-    A new run replaces the files of an earlier one; if that could be resumed, it is first moved to
-    the directory `earlier`. A resumed run keeps the rounds up to its checkpoint.
+    """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
 
     Args:
-        directory: Created if it does not exist.
-        experiment: The experiment with all defaults.
-        resumed: The checkpoint from which the run continues.
-        keeps_findings: Whether a run of the same experiment that ended before its first checkpoint
-            is continued, so that devices that it has caught stay out, and its sent rounds count.
+        resumed: The checkpoint to continue from; later rounds are removed from rounds.jsonl.
+        resume: True with --resume. If the same experiment crashed before its first checkpoint,
+            excluded devices then stay excluded, and spent privacy budget stays spent.
+        overwrite: Replace existing results instead of raising an error.
 
     Raises:
-        ConfigError: The directory cannot be written to, another run writes there, or rounds before
-            the checkpoint are missing.
+        ConfigError: The directory contains results, is in use, or is not writable.
     """
 
     def __init__(
@@ -59,25 +51,33 @@ class Results:
         directory: Path,
         experiment: Experiment,
         resumed: Checkpoint | None = None,
-        keeps_findings: bool = False,
+        resume: bool = False,
+        *,
+        overwrite: bool = False,
     ) -> None:
-        start = experiment.start_from
-        if start and model_file(start).resolve() == (directory / "model.npy").resolve():
-            raise ConfigError(f"--out {directory}: has the model of start_from; must be another")
-        problem, exported = experiment.problem, directory / _EXPORTED
-        if isinstance(problem, Pretrained) and exported.resolve() in problem.directories:
-            raise ConfigError(f"--out {directory}: has the model of [problem]; must be another")
+        _check_initial_model(directory, experiment)
+        is_new = not (directory / "rounds.jsonl").exists()
+        if is_new and not overwrite:  # before the file is created, to leave no trace
+            check_no_results(directory, resumed, resume=resume)
         self.directory = directory
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
-        self.repeated_rounds = 0  # closed after the checkpoint, to be run again
-        self.sent_rounds: SentRounds | None = None  # of a protected run
+        self.repeated_rounds = 0  # rounds after the checkpoint, which run again
+        self.sent_rounds: SentRounds | None = None  # only with protected privacy
         try:
             directory.mkdir(parents=True, exist_ok=True)
             self._rounds = (directory / "rounds.jsonl").open("ab+", buffering=0)
+        except OSError as error:
+            raise _not_writable(directory, error) from error
+        try:
             self._lock()
+            if not overwrite:
+                check_no_results(directory, resumed, resume=resume)
+            is_same = _has_experiment(directory, experiment)
+            if is_new and not is_same and (own := directory / "experiment.toml").exists():
+                shutil.copy(own, own.with_suffix(".toml.orig"))  # written by the user
             if resumed is None:
-                _set_aside_unfinished_run(directory)
-                if not (keeps_findings and _has_experiment(directory, experiment)):
+                shutil.rmtree(directory / "checkpoints", ignore_errors=True)
+                if not (resume and is_same):
                     remove_audits(directory)
                     (directory / SENT_ROUNDS).unlink(missing_ok=True)
                 self._rounds.truncate(0)
@@ -86,30 +86,23 @@ class Results:
                 self._rewind(resumed, experiment)
             if experiment.privacy is not None and experiment.privacy.is_protected:
                 self.sent_rounds = SentRounds(directory, self.rounds + self.repeated_rounds)
-            # The digest of all lines so far; None: lines have none.
+            # The hash chain over all lines so far; None if audits are off.
             self._chain = None if experiment.audit is None else last_link(directory)
-            for stale in (
-                "summary.json",
-                "model.npy",
-                "model.json",
-                "model.safetensors",
-                "page.html",
-            ):
+            for stale in FINAL_FILES:
                 (directory / stale).unlink(missing_ok=True)
-            shutil.rmtree(exported, ignore_errors=True)
+            shutil.rmtree(directory / EXPORTED, ignore_errors=True)
+        except ConfigError:
+            self.close()
+            raise
         except OSError as error:
+            self.close()
             raise _not_writable(directory, error) from error
         write_experiment_file(directory, experiment)
 
     def __enter__(self) -> "Results":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -119,11 +112,7 @@ class Results:
         self._rounds.close()
 
     def add_round(self, record: RoundRecord) -> None:
-        """Append a line to rounds.jsonl; it is in the file when this returns.
-
-        Raises:
-            OSError: It could not be written; no part of the line is left.
-        """
+        """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
         line, before = json.dumps(record.to_json()).encode() + b"\n", self._rounds.tell()
         if (chain := self._chain) is not None:
             line, chain = chained(line, chain)
@@ -141,7 +130,7 @@ class Results:
         return self._rounds.tell()
 
     def sync(self) -> None:
-        """Wait until rounds.jsonl is on the disk."""
+        """Flush rounds.jsonl to disk."""
         os.fsync(self._rounds.fileno())
 
     def finish(
@@ -151,16 +140,11 @@ class Results:
         objective: Objective | None = None,
         description: Mapping[str, Any] | None = None,
     ) -> None:
-        """Write the model, then summary.json: where the summary is, everything is.
+        """Write the model, and summary.json last: its presence marks the results as complete.
 
         Args:
-            summary: The contents of summary.json.
-            model: x_T.
-            objective: That of a neural network gives fine-tuned/, or else model.safetensors.
+            objective: Exports a neural network as fine-tuned/ or model.safetensors.
             description: The contents of model.json, if the model predicts labels.
-
-        Raises:
-            OSError: A file could not be written.
         """
         with _name_in_error(path := self.directory / "model.npy"):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
@@ -173,11 +157,13 @@ class Results:
             _replace_file(path, json.dumps(summary, indent=2) + "\n")
 
     def _write_network(self, objective: Objective, model: NDArray[np.float64]) -> None:
-        with _name_in_error(path := self.directory / _EXPORTED):
-            # A stop must not leave a part of the files, which might load with random weights.
+        with _name_in_error(path := self.directory / EXPORTED):
+            # A partial export might load with random weights, so it is renamed when complete.
             shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
             if objective.export(model, draft):
-                for weights in draft.glob("*.safetensors"):  # written for their owner alone
+                for weights in draft.glob(
+                    "*.safetensors"
+                ):  # safetensors creates them with mode 600
                     shutil.copymode(self.directory / "rounds.jsonl", weights)
                 draft.rename(path)
                 return
@@ -186,24 +172,23 @@ class Results:
                 _write_safetensors(path, arrays)
 
     def _lock(self) -> None:
-        """Keep other runs out until the file is closed."""
+        """Lock the directory against other runs until the file is closed."""
         try:
             fcntl.flock(self._rounds, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            self._rounds.close()
-            raise ConfigError(f"--out {self.directory}: another run writes there") from error
+            message = f"another run is writing to {self.directory}; choose a different --out"
+            raise ConfigError(message, key="--out", code="unavailable") from error
 
     def _rewind(self, resumed: Checkpoint, experiment: Experiment) -> None:
         """Remove the rounds after a checkpoint."""
         self._rounds.seek(0)
         kept = _count_lines(self._rounds, resumed.rounds_bytes)
         if kept != resumed.snapshot.round:
-            self._rounds.close()
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
             raise ConfigError(
-                f"{self.directory / 'rounds.jsonl'} has {kept} rounds in the first "
-                f"{resumed.rounds_bytes} bytes: must have {resumed.snapshot.round}, "
-                f"as when {resumed.path} was written{hint}"
+                f"{self.directory / 'rounds.jsonl'} does not match {resumed.path}: it contains "
+                f"{kept} of the checkpoint's {resumed.snapshot.round} rounds{hint}",
+                code="mismatch",
             )
         remove_newer_checkpoints(self.directory, resumed.snapshot.round)
         self.repeated_rounds = _count_lines(self._rounds, None)
@@ -212,11 +197,7 @@ class Results:
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
-    """Write experiment.toml; returns its path.
-
-    Raises:
-        ConfigError: The directory cannot be written to.
-    """
+    """Write experiment.toml and return its path."""
     path = directory / "experiment.toml"
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -227,7 +208,7 @@ def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
 
 
 def versions() -> dict[str, str]:
-    """Versions of the programs that can change a run's numbers; numpy's is in the summary."""
+    """Versions that can affect numerical results; the summary adds the numpy version."""
     return {
         "comlad": version("comlad"),
         "python": python_version(),
@@ -237,20 +218,19 @@ def versions() -> dict[str, str]:
     }
 
 
-def _set_aside_unfinished_run(directory: Path) -> None:
-    """Remove the checkpoints of an earlier run; of one that can be resumed, move them."""
-    checkpoints, earlier = directory / "checkpoints", directory / "earlier"
-    if _can_be_resumed(directory):
-        shutil.rmtree(earlier, ignore_errors=True)
-        earlier.mkdir()
-        for name in ("rounds.jsonl", "experiment.toml", SENT_ROUNDS):
-            with suppress(FileNotFoundError):
-                shutil.copy(directory / name, earlier)
-        checkpoints.rename(earlier / checkpoints.name)
-        with suppress(FileNotFoundError):
-            shutil.copytree(directory / AUDITS, earlier / AUDITS)
-        logger.warning("moved an unfinished run; --resume --out %s continues it", earlier)
-    shutil.rmtree(checkpoints, ignore_errors=True)
+def _check_initial_model(directory: Path, experiment: Experiment) -> None:
+    """Raise ConfigError if the run would delete the model that it starts from."""
+    start, problem = experiment.start_from, experiment.problem
+    if start and model_file(start).resolve() == (directory / "model.npy").resolve():
+        source = "start_from"
+    elif (
+        isinstance(problem, Pretrained) and (directory / EXPORTED).resolve() in problem.directories
+    ):
+        source = "[problem] model"
+    else:
+        return
+    message = f"{directory} contains the model that {source} refers to; choose a different --out"
+    raise ConfigError(message, key="--out", code="conflict")
 
 
 def _has_experiment(directory: Path, experiment: Experiment) -> bool:
@@ -260,40 +240,30 @@ def _has_experiment(directory: Path, experiment: Experiment) -> bool:
     )
 
 
-def _can_be_resumed(directory: Path) -> bool:
-    if not any((directory / "checkpoints").glob("*.npz")):
-        return False
-    try:
-        summary = read_summary(directory)
-    except ConfigError:
-        return True
-    return summary is None or "stopped" in summary  # None: the run was killed
-
-
 def _write_safetensors(path: Path, arrays: Arrays) -> None:
     try:
         from safetensors.numpy import save
-    except ModuleNotFoundError:  # comes with comlad[torch], but not with PyTorch
-        logger.warning("%s is not written: pip install safetensors", path)
+    except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
+        logger.warning("skipped %s; run pip install safetensors to get this file", path)
     else:
         path.write_bytes(save(dict(arrays)))
 
 
 @contextmanager
 def _name_in_error(path: Path) -> Iterator[None]:
-    """Name the file in an OSError of the block."""
+    """Add the file name to any OSError that the block raises."""
     try:
         yield
     except OSError as error:
-        raise OSError(f"{path}: cannot be written ({error})") from error
+        raise OSError(f"cannot write {path} ({error})") from error
 
 
 def _not_writable(directory: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"--out {directory}: cannot write there ({error})")
+    return ConfigError(f"cannot write to {directory} ({error})", key="--out", code="unwritable")
 
 
 def _count_lines(file: FileIO, size: int | None) -> int:
-    """The number of line ends in the next `size` bytes; None: up to the end."""
+    """Count the newlines in the next `size` bytes, or in the rest of the file if it is None."""
     count, left = 0, size
     while chunk := file.read(2**20 if left is None else min(left, 2**20)):
         count += chunk.count(b"\n")
@@ -302,7 +272,7 @@ def _count_lines(file: FileIO, size: int | None) -> int:
 
 
 def _replace_file(path: Path, text: str) -> None:
-    """Write a file so that readers see the old or the new one, never a part."""
+    """Replace a file atomically."""
     draft = path.with_name(f"{path.name}.draft")
     draft.write_text(text, "utf-8")
     draft.replace(path)

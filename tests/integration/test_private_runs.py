@@ -155,7 +155,7 @@ def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
         server.finish()
 
     with loopback_server(simulated(tmp_path, "rounds=5"), tmp_path, resume=True) as server:
-        with pytest.raises(ConfigError, match=r"rounds = 5: must be 4.*a new promise"):
+        with pytest.raises(ConfigError, check=lambda e: (e.code, e.key) == ("mismatch", "rounds")):
             server.finish()
 
 

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import small
 
-from comlad.errors import ConfigError
 from comlad.runs import Participation, RoundRecord
 from comlad.session import Session
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
@@ -74,14 +74,10 @@ class TestResumedRun:
         with file.open("r+b") as opened:
             opened.truncate(size - 1)
 
-        with pytest.raises(ConfigError) as caught:
+        with raises("mismatch") as caught:
             resume(tmp_path)
 
-        assert str(caught.value) == (
-            f"{file} has 2 rounds in the first {size} bytes: must have 3, as when "
-            f"{checkpoint(tmp_path, 3)} was written; the one before it can be used: "
-            f"--resume-from {checkpoint(tmp_path, 1)}"
-        )
+        assert f"--resume-from {checkpoint(tmp_path, 1)}" in str(caught.value)
         with resume(tmp_path, checkpoint(tmp_path, 1)) as results:
             assert results.rounds == 1
 
@@ -115,32 +111,13 @@ class TestResumedRun:
         assert not (tmp_path / "model.npy").exists()
 
 
-class TestNewRun:
-    def test_starts_with_empty_results(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 2, rounds=3)
+def test_overwriting_starts_with_empty_results(tmp_path: Path) -> None:
+    interrupted_run(tmp_path, 2, rounds=3)
 
-        Results(tmp_path, EXPERIMENT).close()
+    Results(tmp_path, EXPERIMENT, overwrite=True).close()
 
-        assert lines(tmp_path) == []
-        assert find_checkpoint(tmp_path, PREPARED) is None
-
-    def test_moves_the_files_of_an_unfinished_run(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 2, rounds=3)
-
-        Results(tmp_path, EXPERIMENT).close()
-
-        earlier = tmp_path / "earlier"
-        with resume(earlier) as results:
-            assert results.rounds == 2
-
-    def test_replaces_the_files_of_a_finished_run(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 2, rounds=2)
-        with resume(tmp_path) as results:
-            results.finish({"rounds": 2}, np.zeros(6))
-
-        Results(tmp_path, EXPERIMENT).close()
-
-        assert not (tmp_path / "earlier").exists()
+    assert lines(tmp_path) == []
+    assert find_checkpoint(tmp_path, PREPARED) is None
 
 
 def test_a_run_ends_without_safetensors(
@@ -154,7 +131,7 @@ def test_a_run_ends_without_safetensors(
         results.finish({"rounds": 2}, np.zeros(6), network)
 
     assert (tmp_path / "summary.json").exists()
-    assert "model.safetensors is not written: pip install safetensors" in caplog.text
+    assert "pip install safetensors" in caplog.text
 
 
 class TestDirectory:
@@ -164,7 +141,7 @@ class TestDirectory:
 
         with resume(tmp_path):
             for start in (resume, lambda out: Results(out, EXPERIMENT)):
-                with pytest.raises(ConfigError, match=f"--out {tmp_path}: another run writes"):
+                with raises("unavailable", "--out"):
                     start(tmp_path)
             assert (tmp_path / "rounds.jsonl").read_bytes() == before
             assert checkpoint(tmp_path, 2).exists()
@@ -174,5 +151,5 @@ class TestDirectory:
     def test_must_be_writable(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_text("")
 
-        with pytest.raises(ConfigError, match=r"--out .*file: cannot write there"):
+        with raises("unwritable", "--out"):
             Results(tmp_path / "file", EXPERIMENT)

@@ -38,7 +38,7 @@ def _short_errors() -> Iterator[None]:
         cause = error.__cause__
         while isinstance(cause, ConfigError):
             cause = cause.__cause__
-        raise ConfigError(str(error)) from cause
+        raise ConfigError(str(error), key=error.key, code=error.code) from cause
 
 
 @_short_errors()
@@ -51,6 +51,7 @@ def run(
     out: str | os.PathLike[str] | None = None,
     start_from: str | os.PathLike[str] | None = None,
     resume: bool = False,
+    overwrite: bool = False,
     progress: bool = True,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
 ) -> FinishedRun:
@@ -64,6 +65,7 @@ def run(
         out: The directory for result files and checkpoints; None: no file is kept.
         start_from: The directory of a run, or a .npy file, with the initial model.
         resume: Whether to continue the run in `out` from its last checkpoint.
+        overwrite: Replace the results in `out` instead of raising an error.
         progress: Whether to show a progress bar in a notebook or terminal.
         on_round: Called after each evaluation with the number of rounds and the metrics. An
             exception from it ends the run, and is passed on. With "inprocess" only.
@@ -104,7 +106,15 @@ def run(
 
         directory = Path(scratch if out is None else out)
         checkpoints = None if out is None else CheckpointOptions(resume=resume)
-        run_prepared(prepared, directory, engine, 1, watch, checkpoint_options=checkpoints)
+        run_prepared(
+            prepared,
+            directory,
+            engine,
+            1,
+            watch,
+            checkpoint_options=checkpoints,
+            overwrite=overwrite,
+        )
         finished = FinishedRun(directory, prepared)
     check_steps(finished.summary)
     for warning in finished.summary.get("warnings", ()):

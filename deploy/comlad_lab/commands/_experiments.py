@@ -67,7 +67,7 @@ def add_run(add_parser: Callable[..., ArgumentParser]) -> None:
         "run",
         help="run an experiment file",
         description="Run an experiment and write summary.json, rounds.jsonl, model.npy and the "
-        "resolved experiment.toml to a directory. An earlier run's files there are replaced.",
+        "resolved experiment.toml to a directory.",
     )
     add = parser.add_argument
     add("experiment", type=Path, metavar="EXPERIMENT.toml", help="the experiment file")
@@ -84,8 +84,9 @@ def add_run(add_parser: Callable[..., ArgumentParser]) -> None:
     add("--data", metavar="DATA", help=_DEVICE_DATA)
     text = "let honest devices hold out a part of --data and report loss and accuracy on it"
     add("--report", action="store_true", help=text)
-    text = "directory for the results (default: out/ and the experiment's name)"
+    text = "output directory (default: out/NAME, or out/NAME-2 and so on if that has results)"
     add("--out", type=Path, metavar="DIR", help=text)
+    add("--overwrite", action="store_true", help="replace the results in --out")
     text = "resume the run in --out from its last checkpoint, if it has one"
     add("--resume", action="store_true", help=text)
     add("--resume-from", type=Path, metavar="FILE", help="resume from this checkpoint")
@@ -126,6 +127,7 @@ def _run(options: Namespace) -> None:
         ),
         track=options.track,
         in_browser=options.open,
+        overwrite=options.overwrite,
     )
 
 

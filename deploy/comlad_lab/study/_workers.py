@@ -128,7 +128,10 @@ def _run_over_network(prepared: Prepared, links: Links, out: Path | None) -> Run
         network = shaped_network(count, links.uplink, links.downlink)
     with TemporaryDirectory() as scratch, network as joined:
         directory = out or Path(scratch)
-        run_prepared(prepared, directory, "processes", 1, lambda _: None, network=joined)
+        # The directory is named after the job, which runs only if it has no stored result.
+        run_prepared(
+            prepared, directory, "processes", 1, lambda _: None, network=joined, overwrite=True
+        )
         return read_run(directory)[1]
 
 

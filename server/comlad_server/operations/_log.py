@@ -30,7 +30,10 @@ _LINES: dict[str, tuple[int, str]] = {
     "waiting": (logging.WARNING, "waiting for devices {devices}"),
     "started": (logging.INFO, "starting with round {round}"),
     "arithmetic_match": (logging.INFO, "devices {devices} compute the same bits as the server"),
-    "arithmetic_mismatch": (logging.WARNING, "devices {devices} compute other last bits: {build}; {effect}"),
+    "arithmetic_mismatch": (
+        logging.WARNING,
+        "devices {devices} compute other last bits: {build}; {effect}",
+    ),
     "ready": (logging.INFO, "devices {devices} are ready"),
     "not_ready": (
         logging.WARNING,
@@ -55,6 +58,10 @@ _LINES: dict[str, tuple[int, str]] = {
     "warning": (logging.WARNING, "{reason}"),
     "stopping": (logging.WARNING, "stopping: {reason}"),
     "stopped": (logging.WARNING, "ended before the last round: {reason}"),
+    "already_finished": (
+        logging.WARNING,
+        "the run in {directory} has already finished; keeping its results",
+    ),
     "finished": (logging.INFO, "finished; results in {directory}"),
     "staying": (
         logging.WARNING,

@@ -1,14 +1,14 @@
 """Everything that shows a run to its operators. None of it changes the run."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import grpc.aio
 
 from comlad.experiment import Experiment
-from comlad.runs import RunState
+from comlad.runs import RoundRecord, RunState
 from comlad_server._events import Event, Observer, fan_out
 from comlad_server._peers import Peers
 from comlad_server.checkpoints import Checkpoint
@@ -40,6 +40,17 @@ class Operations:
         self._page: Dashboard | None = None
         self._tables: asyncio.Task[None] | None = None
         self.observe = fan_out([self._tracker.observe, log.observe, observer, self._set_health])
+
+    def restore(self, records: Iterable[RoundRecord]) -> None:
+        """Add the rounds of a finished run to the status, without logging them."""
+        for record in records:
+            self._tracker.observe({"event": "round", "record": record})
+
+    def observe_start(self, address: str, metrics: str | None) -> None:
+        """Announce the addresses of the server and of its metrics."""
+        self.observe({"event": "listening", "address": address})
+        if metrics is not None:
+            self.observe({"event": "metrics", "address": metrics})
 
     @asynccontextmanager
     async def offered_by(

@@ -1,0 +1,169 @@
+"""No command destroys results unless it is given --overwrite."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from expected_errors import raises
+from loopback import PATIENCE_S, loopback_server
+from samples import small
+
+import comlad
+from comlad.errors import ComladError
+from comlad_lab.cli import main
+from comlad_server.result_files import write_experiment_file
+
+PREPARED = small("rounds=4", "name='small'")
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    return write_experiment_file(tmp_path, PREPARED.experiment)
+
+
+@pytest.fixture
+def out(file: Path) -> Path:
+    """The directory of a finished run."""
+    comlad.run(file, out="finished")
+    return Path("finished").absolute()
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def interrupt(file: Path, out: str) -> None:
+    def stop(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        comlad.run(file, {"evaluation.every": 1}, out=out, on_round=stop)
+
+
+@pytest.mark.parametrize("checkpoints", ["kept", "deleted", "corrupt"])
+def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
+    out: Path, checkpoints: str
+) -> None:
+    if checkpoints == "deleted":
+        shutil.rmtree(out / "checkpoints")
+    elif checkpoints == "corrupt":
+        max(out.glob("checkpoints/*.npz")).write_bytes(b"corrupt")
+    before = contents(out)
+
+    with loopback_server(PREPARED, out, resume=True, stay_s=PATIENCE_S) as server:
+        rounds = server.connect(range(PREPARED.experiment.devices.count)).result(PATIENCE_S)
+        server.finish()
+
+    assert (rounds, server.count("already_finished")) == (4, 1)
+    assert contents(out) == before
+
+
+def test_a_server_refuses_a_directory_with_results(out: Path) -> None:
+    before = contents(out)
+
+    with loopback_server(PREPARED, out) as server, raises("exists", "--out"):
+        server.finish()
+
+    assert contents(out) == before
+
+
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+class TestFinishedRun:
+    def test_is_replaced_only_with_overwrite(self, file: Path, out: Path, engine: Any) -> None:
+        before = contents(out)
+
+        with raises("exists", "--out"):
+            comlad.run(file, {"rounds": 2}, engine=engine, out=out)
+        assert contents(out) == before
+
+        again = comlad.run(file, {"rounds": 2}, engine=engine, out=out, overwrite=True)
+        assert again.summary["rounds"] == 2
+
+    def test_survives_resume_without_checkpoints(self, file: Path, out: Path, engine: Any) -> None:
+        shutil.rmtree(out / "checkpoints")
+        before = contents(out)
+
+        assert comlad.run(file, engine=engine, out=out, resume=True).summary["rounds"] == 4
+        for changes in ({"rounds": 8}, {"seed": 7}):
+            with raises("exists", "--out"):
+                comlad.run(file, changes, engine=engine, out=out, resume=True)
+
+        assert contents(out) == before
+
+    def test_is_kept_if_it_is_the_initial_model(self, file: Path, out: Path, engine: Any) -> None:
+        before = contents(out)
+
+        with pytest.raises(ComladError, match="start_from"):
+            comlad.run(file, engine=engine, out=out, start_from=out, overwrite=True)
+
+        assert contents(out) == before
+
+
+def test_an_older_checkpoint_replaces_a_finished_run_only_with_overwrite(file: Path) -> None:
+    run = ["run", str(file), "--engine=inprocess", "--checkpoint-every=2"]
+    main(run)
+    before = contents(Path("out"))
+    run += ["--set", "rounds=3", "--resume-from", str(min(Path().glob("out/*/checkpoints/*")))]
+
+    with pytest.raises(SystemExit, match="2"):
+        main(run)
+    assert contents(Path("out")) == before
+
+    main([*run, "--overwrite"])
+    assert len(Path("out/small/rounds.jsonl").read_text().splitlines()) == 3
+
+
+def test_an_unfinished_run_is_refused_until_it_is_resumed(file: Path) -> None:
+    interrupt(file, "stopped")
+
+    with raises("exists", "--out") as caught:
+        comlad.run(file, out="stopped")
+
+    assert "--resume" in str(caught.value)
+    assert comlad.run(file, out="stopped", resume=True).summary["rounds"] == 4
+
+
+def test_resume_without_a_checkpoint_starts_again_only_if_no_model_was_saved(file: Path) -> None:
+    interrupt(file, "stopped")
+    shutil.rmtree("stopped/checkpoints")
+
+    with raises("exists", "--out"):
+        comlad.run(file, out="stopped", resume=True)
+
+    for name in ("summary.json", "model.npy", "model.json"):  # as after a crash
+        Path("stopped", name).unlink(missing_ok=True)
+    assert comlad.run(file, out="stopped", resume=True).summary["rounds"] == 4
+
+
+def test_repeated_runs_get_numbered_directories_and_resume_takes_the_last(file: Path) -> None:
+    run = ["run", str(file), "--engine=inprocess"]
+    main(run)
+    before = contents(Path("out/small"))
+
+    main(run)
+    main([*run, "--resume", "--set", "rounds=6"])
+
+    assert contents(Path("out/small")) == before
+    assert len(Path("out/small-2/rounds.jsonl").read_text().splitlines()) == 6
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "checkpoints/epoch-1.pt", "fine-tuned/a"])
+def test_files_of_other_programs_are_not_deleted(file: Path, name: str) -> None:
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text("weights")
+    before = contents(Path())
+
+    with raises("exists", "--out"):
+        comlad.run(file, out=".")
+
+    assert contents(Path()) == before
+
+
+def test_an_experiment_file_in_the_output_directory_is_backed_up(file: Path) -> None:
+    file.write_text(text := f"# my notes\n{file.read_text()}")
+
+    comlad.run(file, out=".")
+
+    assert Path("experiment.toml.orig").read_text() == text
