@@ -31,6 +31,7 @@ from comlad.datasets import (
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Prepared
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
+from comlad.process.threads import restoring_torch_threads
 from comlad.runs import reading
 
 __all__ = ["Model", "Prediction", "describe_model", "load_model"]
@@ -154,7 +155,7 @@ class Model:
 
     def _outputs(self, inputs: NDArray[Any]) -> NDArray[Any]:
         try:
-            with threadpool_limits(1):  # as in the run
+            with restoring_torch_threads(), threadpool_limits(1):  # as in the run
                 outputs = self.objective.outputs(self.parameters, inputs)
         except Exception as error:  # of a person's network, such as a code without an embedding
             reason = f"the model must accept these samples ({describe_exception(error)})"
@@ -204,6 +205,7 @@ class Model:
         return "samples", Samples.unlabelled("samples", np.asarray(samples))
 
 
+@restoring_torch_threads()
 def load_model(directory: str | Path) -> Model:
     """Load the final model of a run; of a network from a Python file, that file is run.
 

@@ -6,7 +6,7 @@ import sys
 
 import comlad
 from comlad.errors import ComladError, ConfigError, describe_exception
-from comlad.process.allocator import skip_collection_at_exit
+from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import configure_grpc
 from comlad.process.signals import exit_in_time
 from comlad_lab.commands import COMMANDS
@@ -22,6 +22,7 @@ def main(arguments: list[str] | None = None) -> None:
     logging.basicConfig(level=options.log_level.upper(), format="comlad: %(message)s")
     configure_grpc()
     skip_collection_at_exit()
+    keep_freed_memory()
     try:
         with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
             options.run(options)

@@ -10,7 +10,6 @@ from threadpoolctl import threadpool_limits
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
 from comlad.prediction import describe_model
-from comlad.process.allocator import keep_freed_memory
 from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_server.audit_files import write_audit
@@ -49,7 +48,6 @@ def run_inprocess(
         ConfigError: The attack is a separate program.
         RoundError: The run diverged, or a round had too few replies. The results are written.
     """
-    keep_freed_memory()
     # The number of BLAS threads changes the last bits of products.
     with threadpool_limits(1):
         simulation = Simulation(

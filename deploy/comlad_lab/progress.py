@@ -86,13 +86,14 @@ def _observing_evaluations(line: "_Line") -> Iterator[None]:
         return False
 
     logger = logging.getLogger("comlad.evaluation")
+    level = logger.level
     logger.setLevel(logging.INFO)
     logger.addFilter(take)
     try:
         yield
     finally:
         logger.removeFilter(take)
-        logger.setLevel(logging.NOTSET)
+        logger.setLevel(level)
 
 
 def is_notebook() -> bool:

@@ -23,8 +23,10 @@ _LIBSVM = re.compile(
 )
 
 
-def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -> str:
-    """Write held-out samples and a subset for each device; existing files are replaced.
+def split_data(
+    data: str, devices: int, assignments: Iterable[str], out: Path, overwrite: bool = False
+) -> str:
+    """Write held-out samples and a subset for each device.
 
     Sources with columns become .csv files, a text .txt files, others .npz files.
 
@@ -41,7 +43,7 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if _is_text(Path(data)):
-        return _split_text(data, devices, with_assignments({}, assignments), out)
+        return _split_text(data, devices, with_assignments({}, assignments), out, overwrite)
     table = load_parts(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(SampleData, {"standardize": False, **table})
     samples = problem.read()
@@ -51,7 +53,7 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
     subsets: dict[str, Arrays] = {"held-out": parts.held_out}
     for device in range(devices):
         subsets[f"device-{device}"] = {"features": features[device], "labels": labels[device]}
-    lines = []
+    lines, files = [], {}
     for name, arrays in subsets.items():
         if samples.columns is None:
             path, content = out / f"{name}.npz", BytesIO()
@@ -60,8 +62,9 @@ def split_data(data: str, devices: int, assignments: Iterable[str], out: Path) -
         else:
             path = out / f"{name}.csv"
             written = _table([*samples.columns, problem.label], arrays).encode()
-        _write(path, written)
+        files[path] = written
         lines.append(f"{path}: {_describe(arrays['labels'])}")
+    _write(files, overwrite)
     return "\n".join(lines)
 
 
@@ -72,7 +75,9 @@ def _is_text(path: Path) -> bool:
         return not _LIBSVM.match(file.read(4096))
 
 
-def _split_text(data: str, devices: int, keys: Mapping[str, Any], out: Path) -> str:
+def _split_text(
+    data: str, devices: int, keys: Mapping[str, Any], out: Path, overwrite: bool
+) -> str:
     """Give each device a consecutive part of a text, and hold out the last lines of each part."""
     for key in keys.keys() - {"held_out"}:
         raise unknown("key for a text", key, ["held_out"])
@@ -86,17 +91,22 @@ def _split_text(data: str, devices: int, keys: Mapping[str, Any], out: Path) -> 
         count = min(max(round(fraction * len(part)), 1), len(part) - 1)
         texts[f"device-{device}"] = "".join(part[:-count])
         texts["held-out"] += "".join(part[-count:])
-    for name, text in texts.items():
-        _write(out / f"{name}.txt", text.encode())
+    _write({out / f"{name}.txt": text.encode() for name, text in texts.items()}, overwrite)
     return "\n".join(f"{out / name}.txt: {len(text):,} characters" for name, text in texts.items())
 
 
-def _write(path: Path, contents: bytes) -> None:
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_bytes(path, contents, 0o644)
-    except OSError as error:
-        raise ConfigError(f"--out: {path} cannot be written ({error})") from error
+def _write(files: Mapping[Path, bytes], overwrite: bool) -> None:
+    for path, contents in files.items():
+        if not overwrite and path.is_file() and path.read_bytes() != contents:
+            message = f"{path} already exists; choose a different --out, or pass --overwrite"
+            raise ConfigError(message, key="--out", code="exists")
+    for path, contents in files.items():
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_bytes(path, contents, 0o644)
+        except OSError as error:
+            message = f"cannot write {path} ({error})"
+            raise ConfigError(message, key="--out", code="unwritable") from error
 
 
 def _table(header: list[str], arrays: Arrays) -> str:

@@ -21,7 +21,7 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
-from comlad.process.allocator import return_freed_memory, skip_collection_at_exit
+from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
@@ -225,6 +225,7 @@ def run_program(
         sys.exit(2)
     threadpool_limits(1)  # the number of BLAS threads changes the last bits of products
     return_freed_memory()
+    keep_freed_memory()
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             rounds = runner.run(_run_until_signal(client))

@@ -94,5 +94,8 @@ def _contents(directory: Path) -> list[str]:
 
 
 def _summary_if_finished(directory: Path) -> dict[str, Any] | None:
-    summary = read_summary(directory) if (directory / "summary.json").is_file() else None
+    try:
+        summary = read_summary(directory)
+    except ConfigError:  # cut short by a power failure, for instance
+        return None
     return None if summary is None or "stopped" in summary else summary

@@ -26,8 +26,8 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def out(file: Path) -> Path:
     """The directory of a finished run."""
-    comlad.run(file, out="finished")
-    return Path("finished").absolute()
+    comlad.run(file, out="out")
+    return Path("out").absolute()
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
@@ -52,7 +52,7 @@ def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
         max(out.glob("checkpoints/*.npz")).write_bytes(b"corrupt")
     before = contents(out)
 
-    with loopback_server(PREPARED, out, resume=True, stay_s=PATIENCE_S) as server:
+    with loopback_server(PREPARED, out.parent, resume=True, stay_s=PATIENCE_S) as server:
         rounds = server.connect(range(PREPARED.experiment.devices.count)).result(PATIENCE_S)
         server.finish()
 
@@ -63,7 +63,7 @@ def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
 def test_a_server_refuses_a_directory_with_results(out: Path) -> None:
     before = contents(out)
 
-    with loopback_server(PREPARED, out) as server, raises("exists", "--out"):
+    with loopback_server(PREPARED, out.parent) as server, raises("exists", "--out"):
         server.finish()
 
     assert contents(out) == before
@@ -167,3 +167,17 @@ def test_an_experiment_file_in_the_output_directory_is_backed_up(file: Path) -> 
     comlad.run(file, out=".")
 
     assert Path("experiment.toml.orig").read_text() == text
+
+
+def test_split_replaces_different_files_only_with_overwrite(file: Path) -> None:
+    split = ["split", "iris", "--devices=2"]
+    main(split)
+    main(split)  # the same files
+    before = contents(Path())
+
+    with pytest.raises(SystemExit, match="2"):
+        main([*split, "--set", "data_seed=1"])
+    assert contents(Path()) == before
+
+    main([*split, "--set", "data_seed=1", "--overwrite"])
+    assert contents(Path()) != before

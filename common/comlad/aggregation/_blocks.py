@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._rows import Matrix, Rows
 from comlad.process.cores import available_cores
+from comlad.process.threads import lasting_pool
 
 # Numbers in a block, and columns in one of few rows.
 BLOCK, WIDE = 2**17, 2**13
@@ -107,11 +108,11 @@ def _map(
     # With many rows, results of n × n numbers would pile up.
     length = min(math.ceil(len(blocks) / workers), _BATCH) if len(vectors) <= _FEW else 1
     batches = [blocks[start : start + length] for start in range(0, len(blocks), length)]
-    for results in _pool(workers).map(work, batches):
+    for results in _pool(workers)().map(work, batches):
         yield from results
 
 
 @cache
-def _pool(workers: int) -> ThreadPoolExecutor:
+def _pool(workers: int) -> Callable[[], ThreadPoolExecutor]:
     """Threads that stay for later rounds: to start them takes as long as a tenth of the work."""
-    return ThreadPoolExecutor(workers, "aggregation")
+    return lasting_pool(workers, "aggregation")

@@ -5,7 +5,6 @@ configurations, vocabularies and safetensors are downloaded.
 """
 
 import json
-import logging
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -119,18 +118,24 @@ def _contents_digest(path: Path, *_version: int) -> bytes:
 @lru_cache(16)
 def _downloaded(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
     from huggingface_hub import snapshot_download
-    from huggingface_hub.utils import disable_progress_bars
+    from huggingface_hub.utils import (
+        are_progress_bars_disabled,
+        disable_progress_bars,
+        enable_progress_bars,
+    )
 
     files = {"revision": revision, "allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
     download: Callable[..., Any] = partial(snapshot_download, name, **files)
+    had_bars = not are_progress_bars_disabled()
     with suppress(OSError, ValueError):  # only a terminal gets bars, and only for missing files
         if not sys.stderr.isatty() or download(local_files_only=True):
             disable_progress_bars()
-    for client in ("httpx", "httpx2"):  # they log each request
-        logging.getLogger(client).setLevel(logging.WARNING)
     try:
         return Path(download())
     except Exception as error:  # of the hub, its HTTP client or the disk
         reason = str(error).strip().partition("\n")[0]
         requirement = f"must be a directory, or a name on the Hugging Face hub ({reason})"
         raise invalid(key, name, requirement) from error
+    finally:
+        if had_bars:
+            enable_progress_bars()

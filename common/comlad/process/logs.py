@@ -27,6 +27,8 @@ def start_logging(level: str, form: str) -> None:
     """Write the log to stderr, as --log-level and --log-format say."""
     text = "%(asctime)s %(levelname)s %(message)s"
     logging.basicConfig(level=level.upper(), format=text)
+    for client in ("httpx", "httpx2"):  # they log every request of a model download
+        logging.getLogger(client).setLevel(logging.WARNING)
     if form == "json":
         for handler in logging.getLogger().handlers:
             handler.setFormatter(_json_formatter())

@@ -18,6 +18,7 @@ from comlad.experiment import (
     run_warnings,
     with_device_data,
 )
+from comlad.process.threads import restoring_torch_threads
 from comlad.runs import check_steps, metrics_from_json
 from comlad_lab.api._finished import FinishedRun, FinishedStudy
 from comlad_lab.api._plain_tables import assignments, plain
@@ -42,6 +43,7 @@ def _short_errors() -> Iterator[None]:
 
 
 @_short_errors()
+@restoring_torch_threads()
 def run(
     experiment: Mapping[str, Any] | str | os.PathLike[str],
     changes: Mapping[str, Any] | None = None,
@@ -123,6 +125,7 @@ def run(
 
 
 @_short_errors()
+@restoring_torch_threads()
 def study(
     study: Mapping[str, Any] | str | os.PathLike[str],
     changes: Mapping[str, Any] | None = None,

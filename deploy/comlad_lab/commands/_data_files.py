@@ -26,13 +26,14 @@ def add_split(add_parser: Callable[..., ArgumentParser]) -> None:
     )
     text = "directory for the files (default: %(default)s)"
     add("--out", type=Path, default=Path(), metavar="DIR", help=text)
+    add("--overwrite", action="store_true", help="replace existing files")
     parser.set_defaults(run=_split)
 
 
 def _split(options: Namespace) -> None:
     from comlad_lab.split import split_data
 
-    print(split_data(options.data, options.devices, options.set, options.out))
+    print(split_data(options.data, options.devices, options.set, options.out, options.overwrite))
 
 
 def add_predict(add_parser: Callable[..., ArgumentParser]) -> None:

@@ -105,7 +105,6 @@ def compute(job: Job) -> RunResult:
 
 
 def _simulate(prepared: Prepared) -> RunResult:
-    keep_freed_memory()
     with threadpool_limits(1):  # the number of BLAS threads changes the last bits
         simulation = Simulation(prepared)
         session, evaluations = simulation.session, []
@@ -229,6 +228,7 @@ def _begin(cores: Sequence[int]) -> None:
         os.sched_setaffinity(0, cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     skip_collection_at_exit()
+    keep_freed_memory()
     Thread(target=_end_with_parent, daemon=True).start()
 
 

@@ -3,7 +3,6 @@
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._torch import EXTRA_MODULES, NeuralNetwork
 from comlad.process.allocator import MAX_KEPT_BYTES
+from comlad.process.threads import lasting_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ Tensors = Sequence[Any]
 # PyTorch's tensors begin at multiples of so many bytes.
 _ALIGNED = 64
 # All threads of a process share PyTorch's generators: what draws from them runs in this one.
-_DRAWS = ThreadPoolExecutor(1, "torch-draws")
+_DRAWS = lasting_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):
@@ -250,21 +250,14 @@ def draw(seed: int, device: Any, function: Callable[[], T], threads: int = 1) ->
     gpus = [torch.cuda.current_device()] if device.type == "cuda" else []
 
     def run() -> T:
-        use_threads(threads)
+        use_torch_threads(threads)
         with torch.random.fork_rng(gpus):
             torch.default_generator.manual_seed(seed)
             if gpus:
                 torch.cuda.manual_seed(seed)
             return function()
 
-    return _DRAWS.submit(run).result()
-
-
-def use_threads(count: int) -> None:
-    """Set the number of PyTorch's threads for the calling thread."""
-    # Asking first also initialises the thread, which would later take another thread's number.
-    if torch.get_num_threads() != count:
-        torch.set_num_threads(count)
+    return _DRAWS().submit(run).result()
 
 
 def _device(name: str) -> Any:

@@ -9,8 +9,7 @@ import logging
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Generic, Literal, TypeVar
 from weakref import WeakValueDictionary
@@ -34,10 +33,10 @@ from comlad.problems._pytorch.network import (
     checksum,
     draw,
     first_line,
-    use_threads,
 )
 from comlad.problems._torch import NeuralNetwork
 from comlad.process.cores import available_cores
+from comlad.process.threads import lasting_pool, use_torch_threads
 
 T = TypeVar("T")
 P = TypeVar("P", bound=NeuralNetwork)
@@ -106,7 +105,9 @@ class TorchObjective(Objective, Generic[P]):
         self.draws_randomly, self.has_short_floats = network.draws[True], network.has_short_floats
         cores = available_cores() if network.device.type == "cpu" else 1
         self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
-        self._pool = ThreadPoolExecutor(self.threads, "torch", use_threads, (self._inner_threads,))
+        self._pool = lasting_pool(
+            self.threads, "torch", partial(use_torch_threads, self._inner_threads)
+        )
 
     @abstractmethod
     def _build(self) -> Any:
@@ -244,7 +245,7 @@ class TorchObjective(Objective, Generic[P]):
 
         if self._network.device.type != "cpu":
             return map(run, range(count))
-        return self._pool.map(run, range(count))
+        return self._pool().map(run, range(count))
 
     def _apply(
         self,

@@ -1,0 +1,50 @@
+"""Thread pools that survive a fork, and PyTorch's thread count."""
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import lru_cache
+
+__all__ = ["lasting_pool", "restoring_torch_threads", "use_torch_threads"]
+
+# PyTorch's thread count before comlad first changed it; empty until then.
+_original_torch_threads: list[int] = []
+
+
+def lasting_pool(
+    workers: int, name: str, initializer: Callable[[], object] | None = None
+) -> Callable[[], ThreadPoolExecutor]:
+    """Return a function that gives the pool of the current process.
+
+    A forked child inherits a pool without its threads, and would wait for them forever.
+    """
+
+    @lru_cache(1)
+    def pool(_pid: int) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(workers, name, initializer)
+
+    pool(os.getpid())  # now, so that concurrent first calls cannot create two pools
+    return lambda: pool(os.getpid())
+
+
+def use_torch_threads(count: int) -> None:
+    """Set PyTorch's thread count for the calling thread, and for threads that start later."""
+    torch = sys.modules["torch"]
+    # Reading it also initializes this thread, which would otherwise adopt a later setting.
+    if (before := torch.get_num_threads()) != count:
+        if not _original_torch_threads:
+            _original_torch_threads.append(before)
+        torch.set_num_threads(count)
+
+
+@contextmanager
+def restoring_torch_threads() -> Iterator[None]:
+    """Restore the caller's PyTorch thread count, even if the block is first to import PyTorch."""
+    before = [torch.get_num_threads()] if (torch := sys.modules.get("torch")) else []
+    try:
+        yield
+    finally:
+        for count in before or _original_torch_threads:
+            sys.modules["torch"].set_num_threads(count)
