@@ -5,6 +5,7 @@ import logging
 import sys
 
 import comlad
+from comlad.config import OptionParser
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import configure_grpc
@@ -46,7 +47,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog="comlad",
         description="Compressed, coded, Byzantine-robust distributed training over gRPC.",
     )

@@ -14,6 +14,7 @@ from threadpoolctl import threadpool_limits
 from comlad.config import (
     DEVICE_ID,
     Identity,
+    OptionParser,
     check_address,
     is_loopback,
     parse_ids,
@@ -107,7 +108,7 @@ def _client_with_own_data(options: argparse.Namespace) -> "Client":
 
 def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     """Create a parser with the options of both device programs."""
-    parser = argparse.ArgumentParser(prog=program, description=description)
+    parser = OptionParser(prog=program, description=description)
     parser.add_argument("--server", required=True, metavar="HOST:PORT", help="the server's address")
     parser.add_argument(
         "--device",

@@ -10,7 +10,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
 
-from comlad.config import add_change_options
+from comlad.config import OptionParser, add_change_options
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
@@ -125,7 +125,7 @@ def _with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog="comlad-server",
         description="Run the parameter server of an experiment: wait for its devices, train, and "
         "write the results.",

@@ -1,14 +1,7 @@
-"""Read and check configuration: TOML tables, options, keys, and Python files with parts."""
+"""Read and validate configuration: TOML tables, options, TLS certificates and plug-in files."""
 
 from comlad.config._arguments import check_address, is_loopback, parse_ids, split_address, write_ids
-from comlad.config._checks import (
-    NEEDS_PYTORCH,
-    error_context,
-    invalid,
-    require,
-    unknown,
-    unreadable,
-)
+from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, require, unreadable
 from comlad.config._fields import read_fields, write_fields
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
@@ -21,7 +14,8 @@ from comlad.config._keys import (
     parse_identity,
     read_keys,
 )
-from comlad.config._part_files import (
+from comlad.config._names import OptionParser, unknown
+from comlad.config._plugin_files import (
     DEVICE_ID,
     is_reference,
     load_announced_parts,
@@ -44,6 +38,7 @@ __all__ = [
     "WATCHER",
     "Identity",
     "Keys",
+    "OptionParser",
     "Registry",
     "add_change_options",
     "check_address",

@@ -1,37 +1,32 @@
-"""Parse and check the device ids and addresses of command-line options."""
+"""Parse and validate the device IDs and addresses in command-line options."""
 
 from collections.abc import Iterable
 from ipaddress import ip_address
 from itertools import pairwise
 
-from comlad.errors import ConfigError
+from comlad.config._checks import invalid, require
 
 _MAX_IDS = 10**6
 
 
 def parse_ids(option: str, text: str) -> tuple[int, ...]:
-    """Parse ids such as "3" or "0,4-6", in the order of the text.
-
-    Raises:
-        ConfigError: The text is not of this form, has an id twice, or more than a million ids.
-    """
+    """Parse up to a million distinct IDs such as "3" or "0,4-6", keeping their order."""
     ranges = parse_ranges(option, text)
-    if sum(map(len, ranges)) > _MAX_IDS:
-        raise ConfigError(f"{option} {text}: must be at most a million ids")
+    require(sum(map(len, ranges)) <= _MAX_IDS, option, text, "must list at most a million IDs")
     return tuple(id for ids in ranges for id in ids)
 
 
 def parse_ranges(option: str, text: str) -> tuple[range, ...]:
-    """Parse the same text to ranges, without a limit on the number of ids."""
+    """Parse IDs like `parse_ids`, but return ranges and do not limit their size."""
     ranges = [_parse_range(option, text, part) for part in text.split(",")]
     ascending = sorted(ranges, key=lambda ids: ids.start)
-    if any(b.start < a.stop for a, b in pairwise(ascending)):
-        raise ConfigError(f"{option} {text}: must name each id once")
+    is_distinct = all(a.stop <= b.start for a, b in pairwise(ascending))
+    require(is_distinct, option, text, "must list each ID only once")
     return tuple(ranges)
 
 
 def write_ids(ids: Iterable[int]) -> str:
-    """Write distinct ids as the shortest text that `parse_ids` reads, such as "0,4-6"."""
+    """Format distinct IDs for `parse_ids`, for example as "0,4-6"."""
     ranges: list[tuple[int, int]] = []
     for id in sorted(ids):
         first = ranges.pop()[0] if ranges and ranges[-1][1] == id - 1 else id
@@ -42,23 +37,22 @@ def write_ids(ids: Iterable[int]) -> str:
 def check_address(option: str, address: str) -> None:
     """Raise ConfigError unless the address is HOST:PORT, such as 10.0.0.1:5757 or [::1]:5757."""
     host, colon, port = address.rpartition(":")
-    if not (host and colon and port.isascii() and port.isdigit() and int(port) < 2**16):
-        raise ConfigError(f"{option} {address}: must be HOST:PORT with a port from 0 to 65535")
+    is_valid = bool(host and colon) and port.isascii() and port.isdigit() and int(port) < 2**16
+    require(is_valid, option, address, "must be HOST:PORT with a port from 0 to 65535")
     # Without brackets the port of an IPv6 address is ambiguous; gRPC assumes that there is none.
     if "/" in host or (":" in host and not (host.startswith("[") and host.endswith("]"))):
-        raise ConfigError(
-            f"{option} {address}: must be HOST:PORT, an IPv6 address in brackets: [::1]:5757"
-        )
+        hint = "omit any URL scheme, and put an IPv6 address in brackets, as in [::1]:5757"
+        raise invalid(option, address, "must be HOST:PORT", hint)
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """The host, without brackets, and the port of a valid HOST:PORT."""
+    """Split a valid HOST:PORT into the host, without brackets, and the port."""
     host, _, port = address.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 def is_loopback(address: str) -> bool:
-    """Whether HOST:PORT is a loopback address; names other than localhost count as remote."""
+    """Return True if HOST:PORT is a loopback address. Only localhost counts as a local name."""
     host = address.rpartition(":")[0]
     if host == "localhost":
         return True
@@ -75,13 +69,12 @@ def is_loopback(address: str) -> bool:
 def _parse_range(option: str, text: str, part: str) -> range:
     first, dash, last = part.strip().partition("-")
     if not _is_id(first) or (dash and not _is_id(last)):
-        raise ConfigError(f"{option} {text}: must be ids such as 3 or 0,4-6")
+        raise invalid(option, text, "must be a list of IDs such as 3 or 0,4-6")
     ids = range(int(first), int(last or first) + 1)
-    if not ids:
-        raise ConfigError(f"{option} {text}: must have the smaller id of a range first")
+    require(bool(ids), option, text, "must start each range with the smaller ID")
     return ids
 
 
 def _is_id(text: str) -> bool:
-    # The length first: int refuses thousands of digits.
+    # The length is checked first, because int() raises an error for thousands of digits.
     return len(text) <= 10 and text.isascii() and text.isdigit() and int(text) < 2**31

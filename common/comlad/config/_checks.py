@@ -1,15 +1,15 @@
 """Build ConfigErrors that state the problem and the fix, and carry a key and a code."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 from comlad.errors import ConfigError, ErrorCode
 
 # The end of an error message.
 NEEDS_PYTORCH = (
-    "needs PyTorch, which is not installed: pip install 'comlad[torch]'; on a machine without a "
-    "GPU, first pip install torch --index-url https://download.pytorch.org/whl/cpu"
+    "requires PyTorch; run pip install 'comlad[torch]'. On a machine without a GPU, first run "
+    "pip install torch --index-url https://download.pytorch.org/whl/cpu"
 )
 
 
@@ -41,17 +41,6 @@ def require(
     """Raise the error of `invalid` unless the condition holds."""
     if not condition:
         raise invalid(key, value, requirement, hint, code=code)
-
-
-def unknown(what: str, name: str, known: Iterable[str]) -> ConfigError:
-    """The error for an unknown key or kind; it suggests the most similar known name."""
-    from difflib import get_close_matches  # only an error needs its memory
-
-    names, key = sorted(known), name if what == "key" else "kind"
-    near = get_close_matches(name, names, n=1)
-    hint = f"did you mean {near[0]!r}? " if near else ""
-    choices = f"choose from {', '.join(names)}" if names else "there are none"
-    return ConfigError(f"unknown {what} {name!r}: {hint}{choices}", key=key, code="unknown-name")
 
 
 def unreadable(file: object, error: Exception) -> ConfigError:

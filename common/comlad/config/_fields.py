@@ -1,8 +1,8 @@
 """Convert TOML tables to frozen dataclasses and back.
 
 The dataclass is the schema: its fields are the keys, with their types and defaults, and its
-`__post_init__` checks the values. A class variable RENAMED can map keys of earlier versions to
-their new names. A field that is itself a table has a class with the methods of `Nested`.
+`__post_init__` checks the values. An optional class variable RENAMED maps removed keys to their
+replacements. A nested table is a field whose class implements `Nested`.
 """
 
 from collections.abc import Collection, Mapping
@@ -21,7 +21,8 @@ from typing import (
     runtime_checkable,
 )
 
-from comlad.config._checks import error_context, invalid, unknown
+from comlad.config._checks import error_context, invalid
+from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -29,7 +30,7 @@ T = TypeVar("T")
 
 @runtime_checkable
 class Nested(Protocol):
-    """A field type that is written as a table of its own."""
+    """A field type that is written as a nested table."""
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Nested":
@@ -39,23 +40,25 @@ class Nested(Protocol):
         """The table that `from_table` reads back to an equal value."""
 
 
-def read_fields(cls: type[T], table: Mapping[str, object], also: Collection[str] = ()) -> T:
-    """Construct `cls` from the keys of `table`.
+def read_fields(
+    cls: type[T], table: Mapping[str, object], also: Collection[str] = (), name: str = ""
+) -> T:
+    """Construct the dataclass `cls` from the keys of `table`.
 
     Args:
-        also: Other keys of the same table in the file, named in the error for an unknown key.
+        also: Keys of the same table that the caller reads; listed in the error for an unknown key.
+        name: The name of the table in an experiment file; it improves the suggestion in that error.
 
     Raises:
-        ConfigError: A key is unknown or missing, or its value has another type or is refused by
-            the class.
+        ConfigError: A key is unknown or missing, or its value is invalid.
     """
     hints = get_type_hints(cls)
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
     for key in table:
         if key not in schema and key in (renamed := getattr(cls, "RENAMED", {})):
-            raise invalid(key, table[key], f"must be given as {renamed[key]}")
+            raise ConfigError(f"unknown key {key!r}; use {renamed[key]}", key=key, code="renamed")
         if key not in schema:
-            raise unknown("key", key, [*schema, *also])
+            raise unknown("key", key, [*schema, *also], name)
     for key, field in schema.items():
         if key not in table and field.default is MISSING and field.default_factory is MISSING:
             message = f"{key} is missing; set it to {_describe(hints[key])}"
@@ -64,7 +67,7 @@ def read_fields(cls: type[T], table: Mapping[str, object], also: Collection[str]
 
 
 def write_fields(value: object) -> dict[str, Any]:
-    """The table that `read_fields` reads back, without the keys that are None."""
+    """Convert a dataclass to a table for `read_fields`, omitting fields that are None."""
     table = {field.name: getattr(value, field.name) for field in fields(value)}  # type: ignore[arg-type]
     return {key: _written(item) for key, item in table.items() if item is not None}
 
@@ -79,7 +82,7 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
         for option in arguments:
-            # The error of a table names the key inside it.
+            # An error inside a nested table is more specific, so it is not suppressed.
             is_table = isinstance(value, Mapping) and _is_nested(option)
             with nullcontext() if is_table else suppress(ConfigError):
                 return _convert(key, value, option)
@@ -95,7 +98,8 @@ def _convert(key: str, value: object, hint: Any) -> Any:
         except OverflowError as error:
             raise invalid(key, value, "must be a number below 10^308") from error
     elif not isinstance(hint, type):
-        raise ConfigError(f"{key}: a part cannot have a parameter of type {hint}")
+        message = f"{key} has the type {hint}, which cannot be read from TOML"
+        raise ConfigError(message, key=key, code="wrong-type")
     elif issubclass(hint, Nested) and isinstance(value, Mapping):
         with error_context(key):
             return hint.from_table(value)
@@ -115,8 +119,8 @@ def _describe(hint: Any) -> str:
     if origin is Literal:
         return "one of " * (len(arguments) > 1) + ", ".join(map(repr, arguments))
     if origin is tuple:
-        return f"a list, each {_describe(arguments[0])}"
+        return f"a list in which each item is {_describe(arguments[0])}"
     if _is_nested(hint):
         return "a table"
-    words = {int: "a whole number", float: "a number", str: "a string", bool: "true or false"}
+    words = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
     return words.get(hint, str(hint))

@@ -1,13 +1,13 @@
-"""The TLS keys that `comlad keys` makes, and the identity in each certificate.
+"""The TLS certificates that `comlad keys` creates, and the identity that each one proves.
 
 DIR/ca.pem, DIR/ca.key            the CA; only `comlad keys` reads ca.key
-DIR/crl.pem, DIR/replaced.pem     revoked certificates, and those that newer ones have replaced
+DIR/crl.pem, DIR/replaced.pem     revoked certificates, and superseded ones
 DIR/server/{ca,cert,key,crl}.pem  for --keys of the server
-DIR/server/caught/                keys that the server has revoked after an audit
-DIR/device-0/...                  of one device; DIR/devices-1-4/ of a host with several
+DIR/server/caught/                certificates revoked after a failed audit
+DIR/device-0/...                  for one device; DIR/devices-1-4/ for a host with several
 DIR/watcher/...                   for --keys of comlad watch
 
-A certificate carries an identity as a URI among its subject's alternative names:
+The identity is a URI in the certificate's subject alternative names:
 
     urn:comlad:server
     urn:comlad:devices:0-4,7
@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Literal
 
 from comlad.config._arguments import parse_ranges, write_ids
-from comlad.config._checks import unreadable
+from comlad.config._checks import error_context, invalid, unreadable
 from comlad.errors import ConfigError
 
-# The DNS name in the server's certificate. Devices check this name and not the address that they
-# dial, so that one key is valid at every address.
+# The DNS name in the server's certificate. Devices verify this name instead of the address they
+# connect to, so the certificate is valid at any address.
 SERVER_NAME = "comlad-server"
 
-# Warnings begin so many seconds before a certificate expires: 14 days.
+# Warnings start 14 days before a certificate expires.
 EXPIRY_WARNING_S = 14 * 86400
 
 _PREFIX = "urn:comlad:"
@@ -40,8 +40,8 @@ class Identity:
     """The holder of a certificate.
 
     Args:
-        role: Determines what the holder may do.
-        ranges: The ids of its devices, ascending; empty for other roles.
+        role: Determines the permissions of the holder.
+        ranges: The device IDs in ascending order; empty unless the role is "devices".
     """
 
     role: Literal["server", "devices", "watcher"]
@@ -54,23 +54,21 @@ class Identity:
 
     @property
     def uri(self) -> str:
-        """The URI in the certificate."""
         return _PREFIX + (_DEVICES + self._ids() if self.role == "devices" else self.role)
 
     @property
     def directory(self) -> str:
-        """The name of the key's directory: "server", "device-3" or "devices-0-4,7"."""
+        """The name of the certificate's directory: "server", "device-3" or "devices-0-4,7"."""
         if self.role != "devices":
             return self.role
         return f"{'device' if self.count == 1 else 'devices'}-{self._ids()}"
 
     @property
     def count(self) -> int:
-        """The number of devices."""
         return sum(map(len, self.ranges))
 
     def covers(self, other: "Identity") -> bool:
-        """Whether this has the role and all devices of the other."""
+        """Return True if this identity has the role and all the devices of `other`."""
         return self.role == other.role and all(
             any(ids.start in own and ids[-1] in own for own in self.ranges) for ids in other.ranges
         )
@@ -96,29 +94,20 @@ SERVER, WATCHER = Identity("server"), Identity("watcher")
 
 
 def parse_identity(uri: str) -> Identity:
-    """Parse the URI of a certificate.
-
-    Raises:
-        ConfigError: The URI is not of one of the three forms.
-    """
+    """Parse the URI in a certificate; raises ConfigError if it is not a comlad identity."""
     for identity in (SERVER, WATCHER):
         if uri == identity.uri:
             return identity
     prefix = _PREFIX + _DEVICES
     if not uri.startswith(prefix):
-        raise ConfigError(f"name {uri[:100]!r}: must be {prefix}IDS, {SERVER.uri} or {WATCHER.uri}")
+        raise invalid("name", uri[:100], f"must be {prefix}IDS, {SERVER.uri} or {WATCHER.uri}")
     ranges = parse_ranges("name", uri.removeprefix(prefix))
     return Identity("devices", tuple(sorted(ranges, key=lambda ids: ids.start)))
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The credentials of one end of a TLS connection, as PEM.
-
-    Args:
-        ca: The certificate of the cluster's CA.
-        certificate: This end's certificate; `key` is its private key.
-    """
+    """The PEM credentials of a TLS peer: the CA's certificate, its own, and its private key."""
 
     directory: Path
     ca: bytes = field(repr=False)
@@ -127,25 +116,26 @@ class Keys:
 
 
 def read_keys(directory: Path, identity: Identity | None = None) -> Keys:
-    """Read the keys in a directory, or in its subdirectory for an identity.
+    """Read the credentials in a directory, or in its subdirectory for an identity.
 
     Args:
         directory: The value of --keys.
-        identity: Whose keys to choose; for devices a key of more devices will do. None: the
-            devices' key, if there is only one.
+        identity: The identity that the certificate must cover. None selects the only device
+            certificate in the directory.
 
     Raises:
-        ConfigError: There are no such keys, or they cannot be read.
+        ConfigError: There is no matching certificate, or a file cannot be read.
     """
-    try:  # the directory may belong to another user
-        own = directory if (directory / "cert.pem").exists() else _find(directory, identity)
-    except OSError as error:
-        raise unreadable(f"--keys {directory}", error) from error
-    return Keys(own, *(_read(own / name) for name in ("ca.pem", "cert.pem", "key.pem")))
+    with error_context("--keys"):
+        try:  # the directory may belong to a different user
+            own = directory if (directory / "cert.pem").exists() else _find(directory, identity)
+        except OSError as error:
+            raise unreadable(directory, error) from error
+        return Keys(own, *(_read(own / name) for name in ("ca.pem", "cert.pem", "key.pem")))
 
 
 def key_directories(directory: Path) -> dict[str, Identity]:
-    """The identities of the subdirectories that are named like a key's directory."""
+    """The identity of each certificate subdirectory, derived from its name."""
     directories = {}
     for entry in directory.iterdir():
         role, _, ids = entry.name.partition("-")
@@ -159,27 +149,31 @@ def key_directories(directory: Path) -> dict[str, Identity]:
 def _find(directory: Path, identity: Identity | None) -> Path:
     directories = key_directories(directory)
     if identity is None:
-        fitting = [name for name, holder in directories.items() if holder.role == "devices"]
-        if len(fitting) > 1:
-            raise ConfigError(f"--keys {directory}: has {len(fitting)} devices' keys; say --device")
+        matches = [name for name, holder in directories.items() if holder.role == "devices"]
+        if len(matches) > 1:
+            message = f"{directory} has {len(matches)} device certificates; choose with --device"
+            raise ConfigError(message, key="--device", code="missing")
     else:
-        fitting = [name for name, holder in directories.items() if holder.covers(identity)]
-        fitting.sort(key=lambda name: directories[name].count)
-    if not fitting:
+        matches = [name for name, holder in directories.items() if holder.covers(identity)]
+        matches.sort(key=lambda name: directories[name].count)
+    if not matches:
         names = ", ".join(sorted(directories)[:10]) or "none"
         wanted = "a device" if identity is None else str(identity)
         raise ConfigError(
-            f"--keys {directory}: must hold cert.pem, or a directory with the key of {wanted}, "
-            f"as comlad keys makes them; found keys of: {names}"
+            f"{directory} has no certificate for {wanted} (found: {names}); create one with "
+            "comlad keys",
+            code="missing",
         )
-    return directory / fitting[0]
+    return directory / matches[0]
 
 
 def _read(path: Path) -> bytes:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise unreadable(f"--keys: {path}", error) from error
+        raise unreadable(path, error) from error
     if b"-----BEGIN " not in data:
-        raise ConfigError(f"--keys: {path} must be a PEM file, as comlad keys makes it")
+        raise ConfigError(
+            f"{path} is not a PEM file; create it with comlad keys", code="unreadable"
+        )
     return data

@@ -1,12 +1,11 @@
-"""Registry: maps the `kind` of a part in an experiment file to the class that implements it.
+"""Map the `kind` of a component in an experiment file to the class that implements it.
 
-A part (a problem, a compressor, an attack, …) is a frozen dataclass whose fields are its
-parameters. There is a registry for each family of parts. A kind is the name of a built-in class,
-a class in a Python file, such as "./my_attack.py:Mirror", or an entry point of an installed
-package:
+A component, such as a compressor or an attack, is a frozen dataclass whose fields are its
+parameters. Each family of components has a registry. A kind names a built-in class, a class in a
+Python file ("./my_attack.py:Mirror"), or an entry point of an installed package:
 
     [project.entry-points."comlad.aggregators"]
-    my-rule = "my_package:MyRule"
+    my-aggregator = "my_package:MyAggregator"
 """
 
 from collections.abc import Collection, Mapping
@@ -17,9 +16,10 @@ from inspect import get_annotations, signature
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from comlad.config._checks import error_context, invalid, unknown
+from comlad.config._checks import error_context, invalid
 from comlad.config._fields import read_fields, write_fields
-from comlad.config._part_files import is_reference, loaded_part, reference_of
+from comlad.config._names import unknown
+from comlad.config._plugin_files import is_reference, loaded_part, reference_of
 from comlad.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -29,11 +29,11 @@ T = TypeVar("T")
 
 
 class Registry(Generic[T]):
-    """The classes of one family by their kind.
+    """The component classes of one family, by kind.
 
     Args:
-        family: In the plural; "aggregators" has the entry points "comlad.aggregators".
-        protocol: The interface of the family's classes.
+        family: A plural name; "aggregators" uses the entry point group "comlad.aggregators".
+        protocol: The interface that every class must implement.
         builtin: The classes that come with comlad, by kind.
     """
 
@@ -41,18 +41,18 @@ class Registry(Generic[T]):
         self.family = family
         self.protocol = protocol
         self.builtin = dict(builtin)
-        self.admitted: dict[str, type[T]] = {}  # classes that only this process has
+        self.admitted: dict[str, type[T]] = {}  # custom classes known only to this process
 
     @property
     def group(self) -> str:
         return f"comlad.{self.family}"
 
     def kinds(self) -> list[str]:
-        """The kinds of comlad and of installed packages, sorted."""
+        """The sorted kinds of comlad and of installed packages."""
         return sorted({*self.builtin, *self._entry_points()})
 
     def shadowed(self) -> dict[str, str]:
-        """Kinds of installed packages that a built-in kind replaces, each with its package."""
+        """The plug-in kinds that a built-in kind hides, each with the name of its package."""
         entries = self._entry_points()
         return {
             kind: entries[kind].value.partition(":")[0].partition(".")[0]
@@ -60,11 +60,7 @@ class Registry(Generic[T]):
         }
 
     def lookup(self, kind: str) -> type[T]:
-        """The class of a kind.
-
-        Raises:
-            ConfigError: The kind is unknown, or its class cannot be used.
-        """
+        """The class of a kind; raises ConfigError if it is unknown or unusable."""
         if kind in self.builtin:
             return self.builtin[kind]
         if kind in self.admitted:
@@ -75,41 +71,36 @@ class Registry(Generic[T]):
         if kind not in entries:
             raise unknown(self.family.removesuffix("s"), kind, [*self.builtin, *entries])
         try:
-            part = entries[kind].load()
+            component = entries[kind].load()
         except Exception as error:
-            raise ConfigError(f"{self.group} {kind!r} does not load: {error}") from error
-        return self._checked(kind, part)
+            message = f"the plug-in {kind!r} in {self.group} cannot be loaded: {error}"
+            raise ConfigError(message, key="kind", code="unreadable") from error
+        return self._checked(kind, component)
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
-        """Construct a part from a table with its `kind` and its parameters.
-
-        `also` are other keys that the table may have in a file.
-        """
+        """Construct a component from a table with its `kind`; `also` is as in `read_fields`."""
         if "kind" not in table:
-            raise ConfigError(f"kind is missing: one of {', '.join(self.kinds())}")
+            message = f"kind is missing; choose from {', '.join(self.kinds())}"
+            raise ConfigError(message, key="kind", code="missing")
         if not isinstance(kind := table["kind"], str):
-            raise invalid("kind", kind, f"must be one of {', '.join(self.kinds())}")
+            hint = f"choose from {', '.join(self.kinds())}"
+            raise invalid("kind", kind, "must be a string", hint, code="wrong-type")
         parameters = {key: value for key, value in table.items() if key != "kind"}
-        part = self.lookup(kind)
+        component = self.lookup(kind)
         with error_context(f"(kind {kind!r})"):
             try:
-                return read_fields(part, parameters, ["kind", *also])
-            except ValueError as error:  # of a class that does not know ConfigError
+                return read_fields(component, parameters, ["kind", *also], self.family[:-1])
+            except ValueError as error:  # a plug-in may raise this instead of ConfigError
                 raise ConfigError(str(error)) from error
 
-    def admit(self, part: T) -> None:
-        """Let this process use a part whose class has no kind, such as one from a notebook.
-
-        Its kind is then "MODULE.CLASS". Raises ConfigError if the class cannot be used.
-        """
-        try:
-            self.kind_of(part)
-        except ConfigError:
-            kind = f"{type(part).__module__}.{type(part).__qualname__}"
-            self.admitted[kind] = self._checked(kind, type(part))
+    def admit(self, component: T) -> None:
+        """Register an unlisted class, such as one from a notebook, as the kind "MODULE.CLASS"."""
+        if self._find_kind(component) is None:
+            kind = f"{type(component).__module__}.{type(component).__qualname__}"
+            self.admitted[kind] = self._checked(kind, type(component))
 
     def with_defaults(self, table: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
-        """The table with the `known` value of each parameter of its kind that is left open."""
+        """Add the `known` values of parameters that are unset and have no default."""
         if not isinstance(kind := table.get("kind"), str):
             return dict(table)  # `read` raises the error
         missing = {
@@ -121,79 +112,85 @@ class Registry(Generic[T]):
         }
         return {**missing, **table}
 
-    def write(self, part: T) -> dict[str, Any]:
-        """The table from which `read` constructs an equal part, including defaults."""
-        return {"kind": self.kind_of(part), **write_fields(part)}
+    def write(self, component: T) -> dict[str, Any]:
+        """Convert a component to a table for `read`, including its defaults."""
+        return {"kind": self.kind_of(component), **write_fields(component)}
 
-    def kind_of(self, part: T) -> str:
-        # First, since reading entry points takes long.
+    def kind_of(self, component: T) -> str:
+        if (kind := self._find_kind(component)) is None:
+            message = f"{component!r} is not registered as one of the {self.family}"
+            raise ConfigError(message, key="kind", code="unknown-name")
+        return kind
+
+    def _find_kind(self, component: T) -> str | None:
+        # Entry points come last, because reading them is slow.
         for kind, known in (self.builtin | self.admitted).items():
-            if type(part) is known:
+            if type(component) is known:
                 return kind
-        if (reference := reference_of(part)) is not None:
+        if (reference := reference_of(component)) is not None:
             return reference
         for kind in self._entry_points():
-            with suppress(ConfigError):  # from another package that is broken
-                if type(part) is self.lookup(kind):
+            with suppress(ConfigError):  # an unrelated plug-in may be broken
+                if type(component) is self.lookup(kind):
                     return kind
-        raise ConfigError(f"{part!r} is in no registry of {self.family}")
+        return None
 
-    def _checked(self, kind: str, part: object) -> type[T]:
+    def _checked(self, kind: str, component: object) -> type[T]:
         """Return the class if it is a dataclass with all methods of the protocol."""
-        if not (isinstance(part, type) and is_dataclass(part)):
-            raise ConfigError(f"{self.group} {kind!r} is {part!r}: must be a dataclass")
-        with error_context(f"{self.group} {kind!r} has"):
-            _check_methods(part, self.protocol)
-            _check_fields(part)
-        return cast("type[T]", part)
+        with error_context("kind"), error_context(f"= {kind!r}:"):
+            if not (isinstance(component, type) and is_dataclass(component)):
+                raise ConfigError(f"{component!r} is not a dataclass", code="wrong-type")
+            _check_methods(component, self.protocol)
+            _check_fields(component)
+        return cast("type[T]", component)
 
     def _entry_points(self) -> "dict[str, EntryPoint]":
-        from importlib.metadata import entry_points  # 3 MB that a device need not carry
+        from importlib.metadata import entry_points  # imported on demand: it takes 3 MB
 
         return {entry.name: entry for entry in entry_points(group=self.group)}
 
 
 @cache
-def has_shortcut(part: type, method: str, shortcut: str) -> bool:
-    """Check that a class has an optional, faster method in place of another one.
+def has_shortcut(component: type, method: str, shortcut: str) -> bool:
+    """Return True if the class has `shortcut`, an optional faster version of `method`.
 
-    False if a subclass has replaced only one of them, since they may differ then.
+    The shortcut is ignored if a subclass overrides only one of the two, since they may disagree.
     """
     first, second = (
-        next((base for base in part.__mro__ if name in vars(base)), None)
+        next((base for base in component.__mro__ if name in vars(base)), None)
         for name in (method, shortcut)
     )
     return first is not None and first is second
 
 
-def replaces_only(part: type, method: str, other: str) -> bool:
-    """Check that a subclass has replaced a method, and inherits another one that goes with it."""
-    defining = [base for base in part.__mro__ if method in vars(base) or other in vars(base)]
+def replaces_only(component: type, method: str, other: str) -> bool:
+    """Return True if a subclass overrides `method` but inherits the related method `other`."""
+    defining = [base for base in component.__mro__ if method in vars(base) or other in vars(base)]
     return any(other in vars(base) for base in defining) and other not in vars(defining[0])
 
 
-def _check_fields(part: type[Any]) -> None:
+def _check_fields(component: type[Any]) -> None:
     """Raise ConfigError if a subclass sets a parameter in a way that dataclasses ignore."""
-    declared = get_annotations(part) if "__dataclass_fields__" in vars(part) else {}
-    slots = vars(part).get("__slots__", ())
-    for name in (field.name for field in fields(part)):
-        if name in vars(part) and name not in declared and name not in slots:
+    declared = get_annotations(component) if "__dataclass_fields__" in vars(component) else {}
+    slots = vars(component).get("__slots__", ())
+    for name in (field.name for field in fields(component)):
+        if name in vars(component) and name not in declared and name not in slots:
             raise ConfigError(
-                f"{name} = {vars(part)[name]!r}, which has no effect: must have a type, as in "
-                f"`{name}: TYPE = …`, in a class with @dataclass(frozen=True)"
+                f"{name} = {vars(component)[name]!r} has no effect; annotate it as `{name}: TYPE = …` "
+                "and decorate the class with @dataclass(frozen=True)"
             )
 
 
-def _check_methods(part: type[Any], protocol: type[Any]) -> None:
-    """Raise ConfigError unless the class has the protocol's methods, with as many arguments."""
+def _check_methods(component: type[Any], protocol: type[Any]) -> None:
+    """Raise ConfigError unless the class implements the protocol with matching signatures."""
     interface = f"{protocol.__module__.partition('._')[0]}.{protocol.__name__}"
-    present = {field.name for field in fields(part)}.union(*map(vars, part.__mro__))
+    present = {field.name for field in fields(component)}.union(*map(vars, component.__mro__))
     for name, method in vars(protocol).items():
         if name.startswith("_") and name != "__call__":
             continue
         if name not in present:
-            raise ConfigError(f"no {name}: must be as {interface} describes")
-        own = getattr(part, name, None)
+            raise ConfigError(f"the class lacks {name}, which {interface} requires", code="missing")
+        own = getattr(component, name, None)
         if isinstance(method, FunctionType) and isinstance(own, FunctionType):
             arguments = ", ".join(signature(method).parameters)
             try:
@@ -201,5 +198,7 @@ def _check_methods(part: type[Any], protocol: type[Any]) -> None:
             except TypeError as error:
                 found = ", ".join(signature(own).parameters)
                 raise ConfigError(
-                    f"{name}({found}): must be {name}({arguments}), as in {interface}"
+                    f"the class defines {name}({found}), but {interface} requires "
+                    f"{name}({arguments})",
+                    code="mismatch",
                 ) from error

@@ -1,6 +1,7 @@
 import tracemalloc
 
 import pytest
+from expected_errors import raises
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,28 +25,15 @@ def test_reads_ids_in_their_order(text: str, ids: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "right"),
+    "text",
     [
-        ("", "must be ids such as 3 or 0,4-6"),
-        ("x", "must be ids such as 3 or 0,4-6"),
-        ("1-", "must be ids such as 3 or 0,4-6"),
-        ("-1", "must be ids such as 3 or 0,4-6"),
-        ("1-2-3", "must be ids such as 3 or 0,4-6"),
-        ("²", "must be ids such as 3 or 0,4-6"),
-        ("2147483648", "must be ids such as 3 or 0,4-6"),
-        ("9" * 5000, "must be ids such as 3 or 0,4-6"),
-        ("5-3", "must have the smaller id of a range first"),
-        ("3,3", "must name each id once"),
-        ("0-4,2", "must name each id once"),
-        ("0-1000000", "must be at most a million ids"),
-        ("0-999999,1000000", "must be at most a million ids"),
+        *("", "x", "1-", "-1", "1-2-3", "²", "2147483648", "9" * 5000),
+        *("5-3", "3,3", "0-4,2", "0-1000000", "0-999999,1000000"),
     ],
 )
-def test_refuses_other_text_as_ids(text: str, right: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_refuses_other_text_as_ids(text: str) -> None:
+    with raises("invalid-value", "--group"):
         parse_ids("--group", text)
-
-    assert str(caught.value) == f"--group {text}: {right}"
 
 
 def test_takes_no_memory_for_too_many_ids() -> None:
@@ -116,5 +104,5 @@ def test_accepts_host_and_port(address: str) -> None:
     ],
 )
 def test_refuses_other_text_as_an_address(address: str) -> None:
-    with pytest.raises(ConfigError, match=r"^--server .*: must be HOST:PORT"):
+    with raises("invalid-value", "--server"):
         check_address("--server", address)

@@ -3,12 +3,13 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import pytest
+from expected_errors import raises
 from hypothesis import given
 from hypothesis import strategies as st
 from samples import repeatable
 
 from comlad.config import read_fields, require, write_fields
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 
 @dataclass(frozen=True)
@@ -42,12 +43,6 @@ class Outer:
     inner: Inner
 
 
-def refusal(table: dict[str, Any]) -> str:
-    with pytest.raises(ConfigError) as caught:
-        read_fields(Part, table)
-    return str(caught.value)
-
-
 class TestReadFields:
     def test_fills_in_defaults(self) -> None:
         assert read_fields(Part, {"whole": 3}) == Part(whole=3)
@@ -68,47 +63,46 @@ class TestReadFields:
         assert read_fields(Part, {"whole": 3, "ids": [4, 5]}).ids == (4, 5)
 
     @pytest.mark.parametrize(
-        ("key", "value", "right"),
+        ("key", "value"),
         [
-            ("whole", 1.0, "a whole number"),
-            ("whole", "1", "a whole number"),
-            ("whole", True, "a whole number"),
-            ("number", "0.5", "a number"),
-            ("number", False, "a number"),
-            ("flag", 1, "true or false"),
-            ("flag", "true", "true or false"),
-            ("word", "up", "one of 'left', 'right'"),
-            ("word", ["left"], "one of 'left', 'right'"),
-            ("either", True, "a whole number or a number"),
-            ("either", "half", "a whole number or a number"),
-            ("ids", [1, True], "a whole number or a list, each a whole number"),
-            ("ids", [1, "2"], "a whole number or a list, each a whole number"),
-            ("ids", 0.5, "a whole number or a list, each a whole number"),
-            ("path", 5, "a string"),
-            ("path", {"a": 1}, "a string"),
+            ("whole", 1.0),
+            ("whole", "1"),
+            ("whole", True),
+            ("number", "0.5"),
+            ("number", False),
+            ("flag", 1),
+            ("flag", "true"),
+            ("word", "up"),
+            ("word", ["left"]),
+            ("either", True),
+            ("either", "half"),
+            ("ids", [1, True]),
+            ("ids", [1, "2"]),
+            ("ids", 0.5),
+            ("path", 5),
+            ("path", {"a": 1}),
         ],
     )
-    def test_refuses_another_type(self, key: str, value: object, right: str) -> None:
-        assert refusal({"whole": 3, key: value}) == f"{key} = {value!r}: must be {right}"
+    def test_refuses_a_different_type(self, key: str, value: object) -> None:
+        with raises("wrong-type", key):
+            read_fields(Part, {"whole": 3, key: value})
 
-    def test_refuses_a_whole_number_too_large_for_a_float(self) -> None:
-        assert refusal({"whole": 3, "number": 10**400}).startswith("number = 1000")
+    @pytest.mark.parametrize(
+        ("table", "code", "key", "fact"),
+        [
+            ({"whole": 3, "number": 10**400}, "invalid-value", "number", "10^308"),
+            ({"whole": -1}, "invalid-value", "whole", "-1"),
+            ({}, "missing", "whole", "integer"),
+            ({"whole": 3, "nmber": 1}, "unknown-name", "nmber", "'number'"),
+            ({"whole": 3, "zzz": 1}, "unknown-name", "zzz", "either, flag, ids, number, path"),
+            ({"whole": 3, "word": "up"}, "wrong-type", "word", "'left', 'right'"),
+        ],
+    )
+    def test_refuses(self, table: dict[str, Any], code: ErrorCode, key: str, fact: str) -> None:
+        with raises(code, key) as caught:
+            read_fields(Part, table)
 
-    def test_refuses_what_the_class_refuses(self) -> None:
-        assert refusal({"whole": -1}) == "whole = -1: must be at least 0"
-
-    def test_names_a_missing_key(self) -> None:
-        assert refusal({}) == "whole is missing: give a whole number"
-
-    def test_suggests_the_nearest_key(self) -> None:
-        message = refusal({"whole": 3, "nmber": 1})
-
-        assert message.startswith("unknown key 'nmber': did you mean 'number'? one of either, ")
-
-    def test_lists_the_keys_when_none_is_near(self) -> None:
-        message = refusal({"whole": 3, "zzz": 1})
-
-        assert message == "unknown key 'zzz': one of either, flag, ids, number, path, whole, word"
+        assert fact in str(caught.value)
 
     @repeatable
     @given(
@@ -138,19 +132,17 @@ class TestNestedTables:
         assert write_fields(Outer(Inner(3))) == {"inner": {"size": 3}}
 
     @pytest.mark.parametrize(
-        ("table", "message"),
+        ("table", "code", "key"),
         [
-            ({}, "inner is missing: give a table"),
-            ({"inner": 3}, "inner = 3: must be a table"),
-            ({"inner": {"size": "3"}}, "inner size = '3': must be a whole number"),
-            ({"inner": {"sise": 3}}, "inner unknown key 'sise': did you mean 'size'? one of size"),
+            ({}, "missing", "inner"),
+            ({"inner": 3}, "wrong-type", "inner"),
+            ({"inner": {"size": "3"}}, "wrong-type", "inner.size"),
+            ({"inner": {"sixe": 3}}, "unknown-name", "inner.sixe"),
         ],
     )
-    def test_are_named_in_errors(self, table: dict[str, Any], message: str) -> None:
-        with pytest.raises(ConfigError) as caught:
+    def test_are_named_in_errors(self, table: dict[str, Any], code: ErrorCode, key: str) -> None:
+        with raises(code, key):
             read_fields(Outer, table)
-
-        assert str(caught.value) == message
 
 
 class TestWriteFields:

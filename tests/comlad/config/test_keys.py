@@ -2,6 +2,7 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import SERVER, WATCHER, Identity, parse_identity, read_keys
 from comlad.errors import ConfigError
@@ -141,7 +142,7 @@ def test_reads_the_only_devices_key_without_an_identity(tmp_path: Path) -> None:
 def test_refuses_to_choose_between_devices_keys(tmp_path: Path) -> None:
     place(tmp_path, "device-3", "devices-4-5")
 
-    with pytest.raises(ConfigError, match=r"has 2 devices' keys; say --device$"):
+    with raises("missing", "--device"):
         read_keys(tmp_path)
 
 
@@ -149,32 +150,31 @@ def test_refuses_to_choose_between_devices_keys(tmp_path: Path) -> None:
 def test_lists_the_keys_that_are_there(tmp_path: Path, identity: Identity) -> None:
     place(tmp_path, "device-3", "server")
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("missing", "--keys") as caught:
         read_keys(tmp_path, identity)
 
-    assert str(caught.value) == (
-        f"--keys {tmp_path}: must hold cert.pem, or a directory with the key of {identity}, "
-        "as comlad keys makes them; found keys of: device-3, server"
-    )
+    assert "device-3, server" in str(caught.value)
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "key.pem"])
 def test_names_a_missing_file(tmp_path: Path, name: str) -> None:
     (place(tmp_path, "server") / "server" / name).unlink()
 
-    with pytest.raises(ConfigError, match=rf"server/{name}: does not exist"):
+    with pytest.raises(ConfigError, match=f"server/{name}"):
         read_keys(tmp_path, SERVER)
 
 
 def test_names_a_file_that_is_not_pem(tmp_path: Path) -> None:
     (place(tmp_path, "server") / "server" / "key.pem").write_bytes(b"\xff\xff")
 
-    with pytest.raises(ConfigError, match=r"server/key.pem must be a PEM file"):
+    with raises("unreadable", "--keys") as caught:
         read_keys(tmp_path, SERVER)
+
+    assert "server/key.pem" in str(caught.value)
 
 
 def test_names_a_missing_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"none: does not exist"):
+    with raises("unreadable", "--keys"):
         read_keys(tmp_path / "none", SERVER)
 
 

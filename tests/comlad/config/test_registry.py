@@ -4,13 +4,14 @@ from importlib.metadata import EntryPoint
 from typing import Any, Protocol
 
 import pytest
+from expected_errors import raises
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.attacks import ATTACKS
 from comlad.coding import CODINGS
 from comlad.compression import COMPRESSORS
 from comlad.config import Registry
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 from comlad.estimators import ESTIMATORS
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
@@ -85,37 +86,27 @@ class TestRegistry:
     def test_writes_what_it_reads(self, fruits: Registry[Any]) -> None:
         assert fruits.write(Apple(3)) == {"kind": "apple", "weight": 3}
 
-    def test_suggests_the_nearest_kind(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(ConfigError) as caught:
-            fruits.read({"kind": "appel"})
+    @pytest.mark.parametrize(
+        ("table", "code", "key", "fact"),
+        [
+            ({"kind": "appel"}, "unknown-name", "kind", "'apple'"),
+            ({"kind": "apple", "wieght": 3}, "unknown-name", "wieght", "'weight'"),
+            ({}, "missing", "kind", "apple, pear"),
+            ({"kind": 5}, "wrong-type", "kind", "apple, pear"),
+            ({"kind": "apple", "weight": -1}, "invalid-value", "", "weight must be positive"),
+        ],
+    )
+    def test_refuses(
+        self, fruits: Registry[Any], table: dict[str, Any], code: ErrorCode, key: str, fact: str
+    ) -> None:
+        with raises(code, key) as caught:
+            fruits.read(table)
 
-        right = "unknown fruit 'appel': did you mean 'apple'? one of apple, pear"
-        assert str(caught.value) == right
-
-    def test_names_the_kind_of_an_unknown_key(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(ConfigError) as caught:
-            fruits.read({"kind": "apple", "wieght": 3})
-
-        right = "(kind 'apple') unknown key 'wieght': did you mean 'weight'? one of kind, weight"
-        assert str(caught.value) == right
-
-    def test_refuses_a_table_without_kind(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(ConfigError, match=r"^kind is missing: one of apple, pear$"):
-            fruits.read({})
-
-    def test_refuses_a_kind_that_is_not_a_string(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(ConfigError, match=r"^kind = 5: must be one of apple, pear$"):
-            fruits.read({"kind": 5})
+        assert fact in str(caught.value)
 
     def test_refuses_to_write_an_unknown_class(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(
-            ConfigError, match=r"^Plum\(colour='blue'\) is in no registry of fruits$"
-        ):
+        with raises("unknown-name", "kind"):
             fruits.write(Plum())
-
-    def test_reports_a_value_error_of_the_class(self, fruits: Registry[Any]) -> None:
-        with pytest.raises(ConfigError, match=r"^\(kind 'apple'\) weight must be positive$"):
-            fruits.read({"kind": "apple", "weight": -1})
 
 
 class TestEntryPoints:
@@ -140,32 +131,28 @@ class TestEntryPoints:
     def test_are_named_if_they_do_not_load(self, fruits: Registry[Any], offer: Offer) -> None:
         offer(plum="no_such_package:Plum")
 
-        with pytest.raises(ConfigError, match=r"^comlad.fruits 'plum' does not load: No module"):
+        with raises("unreadable", "kind") as caught:
             fruits.lookup("plum")
+
+        assert "no_such_package" in str(caught.value)
 
     @pytest.mark.parametrize("name", ["not_a_class", "Registry"])
     def test_must_be_dataclasses(self, fruits: Registry[Any], offer: Offer, name: str) -> None:
         offer(plum=f"{__name__}:{name}")
 
-        with pytest.raises(ConfigError, match=r"^comlad.fruits 'plum' is .*: must be a dataclass$"):
+        with raises("wrong-type", "kind"):
             fruits.lookup("plum")
 
-    @pytest.mark.parametrize(
-        ("name", "reason"),
-        [
-            ("Stone", f"no eat: must be as {__name__}.Fruit describes"),
-            ("Lemon", f"eat(self): must be eat(self, bites), as in {__name__}.Fruit"),
-        ],
-    )
+    @pytest.mark.parametrize(("name", "code"), [("Stone", "missing"), ("Lemon", "mismatch")])
     def test_must_have_the_methods_of_the_family(
-        self, fruits: Registry[Any], offer: Offer, name: str, reason: str
+        self, fruits: Registry[Any], offer: Offer, name: str, code: ErrorCode
     ) -> None:
         offer(plum=f"{__name__}:{name}")
 
-        with pytest.raises(ConfigError) as caught:
+        with raises(code, "kind") as caught:
             fruits.lookup("plum")
 
-        assert str(caught.value) == f"comlad.fruits 'plum' has {reason}"
+        assert f"{__name__}.Fruit" in str(caught.value)
 
     @pytest.mark.parametrize("part", [Pear(), Plum()])
     def test_can_be_broken_if_they_are_not_used(
@@ -197,7 +184,7 @@ class TestEveryFamily:
         self, family: str, table: Registry[Any]
     ) -> None:
         for kind in table.builtin:
-            with pytest.raises(ConfigError, match=f"did you mean '{kind}'"):
+            with pytest.raises(ConfigError, match=f"'{kind}'"):
                 table.lookup(kind + "x")
 
     def test_has_only_frozen_dataclasses(self, family: str, table: Registry[Any]) -> None:

@@ -1,9 +1,9 @@
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import read_toml, with_assignments
-from comlad.errors import ConfigError
 
 
 class TestReadToml:
@@ -16,10 +16,10 @@ class TestReadToml:
     @pytest.mark.parametrize(
         ("content", "reason"),
         [
-            (None, ": does not exist"),
-            (b"name = '\xff'", "cannot be read ('utf-8' codec can't decode"),
-            (b"rounds = 3\nname =\n", "must be TOML (Invalid value (at line 2, column 7))"),
-            (b"seed = " + b"9" * 5000, "must be TOML (Exceeds the limit"),
+            (None, "exist"),
+            (b"name = '\xff'", "utf-8"),
+            (b"rounds = 3\nname =\n", "line 2, column 7"),
+            (b"seed = " + b"9" * 5000, "limit"),
         ],
     )
     def test_names_the_file_and_the_reason(
@@ -29,7 +29,7 @@ class TestReadToml:
         if content is not None:
             path.write_bytes(content)
 
-        with pytest.raises(ConfigError) as caught:
+        with raises("unreadable") as caught:
             read_toml(path)
 
         assert str(caught.value).startswith(str(path))
@@ -77,12 +77,10 @@ class TestWithAssignments:
 
     @pytest.mark.parametrize("assignment", ["", "rounds", "=3", ".a=3", "a.=3", "a..b=3"])
     def test_refuses_text_without_key_or_value(self, assignment: str) -> None:
-        with pytest.raises(ConfigError) as caught:
+        with raises("invalid-value", "--set"):
             with_assignments({}, [assignment])
-
-        assert str(caught.value) == f"--set {assignment}: must be of the form table.key=value"
 
     @pytest.mark.parametrize("rounds", [3, [{"kind": "identity"}]])
     def test_refuses_a_key_inside_a_value(self, rounds: object) -> None:
-        with pytest.raises(ConfigError, match=r"^--set rounds.a=1: rounds is not a table, set"):
+        with raises("wrong-type", "--set"):
             with_assignments({"rounds": rounds}, ["rounds.a=1"])

@@ -7,6 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import (
     load_announced_parts,
@@ -16,7 +17,7 @@ from comlad.config import (
     referenced_files,
     without_directories,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 MIRROR = """
 from dataclasses import dataclass
@@ -42,13 +43,6 @@ def write(tmp_path: Path) -> Write:
         return path
 
     return write
-
-
-def refusal(reference: str, directory: Path, key: str = "kind") -> str:
-    with pytest.raises(ConfigError) as caught:
-        load_parts({key: reference}, directory)
-    assert "\n" not in str(caught.value)
-    return str(caught.value)
 
 
 def test_loads_a_class_relative_to_the_directory(write: Write) -> None:
@@ -102,39 +96,24 @@ def test_finds_modules_beside_the_file(write: Write) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "reason"),
+    ("key", "reference", "code", "fact"),
     [
-        ("./none.py:Mirror", "{0}/none.py: does not exist"),
-        ("./my_attack.py:Miror", "unknown dataclass of {0}/my_attack.py 'Miror': did you mean 'M"),
-        ("./my_attack.py:helper", "helper of {0}/my_attack.py: must be a dataclass"),
-        ("./my_attack.py", "must be FILE.py:CLASS, for example ./my_attack.py:Mirror"),
+        ("kind", "./none.py:Mirror", "unreadable", "/none.py"),
+        ("kind", "./my_attack.py:Miror", "unknown-name", "'Mirror'"),
+        ("kind", "./my_attack.py:helper", "wrong-type", "dataclass"),
+        ("kind", "./my_attack.py", "invalid-value", "FILE.py:CLASS"),
+        ("model", "./my_attack.py:duble", "unknown-name", "'double'"),
+        ("model", "./my_attack.py:helper", "wrong-type", "function"),
+        ("model", "./my_attack.py", "invalid-value", "FILE.py:FUNCTION"),
     ],
 )
-def test_says_what_is_wrong_with_a_kind(write: Write, kind: str, reason: str) -> None:
-    directory = write().parent
+def test_refuses_a_reference(
+    write: Write, key: str, reference: str, code: ErrorCode, fact: str
+) -> None:
+    with raises(code, key) as caught:
+        load_parts({key: reference}, write().parent)
 
-    message = refusal(kind, directory)
-
-    assert message.startswith(f"kind = {kind!r}: {reason.format(directory)}")
-
-
-@pytest.mark.parametrize(
-    ("function", "reason"),
-    [
-        (
-            "./my_attack.py:duble",
-            "unknown function of {0}/my_attack.py 'duble': did you mean 'd",
-        ),
-        ("./my_attack.py:helper", "helper of {0}/my_attack.py: must be a function"),
-        ("./my_attack.py", "must be FILE.py:FUNCTION, for example ./my_model.py:network"),
-    ],
-)
-def test_says_what_is_wrong_with_a_function(write: Write, function: str, reason: str) -> None:
-    directory = write().parent
-
-    message = refusal(function, directory, "model")
-
-    assert message.startswith(f"model = {function!r}: {reason.format(directory)}")
+    assert fact in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +127,10 @@ def test_says_what_is_wrong_with_a_function(write: Write, function: str, reason:
 def test_gives_the_error_of_a_file_that_fails(write: Write, text: str, reason: str) -> None:
     path = write(text)
 
-    assert f"{path} cannot be loaded: {reason}" in refusal("my_attack.py:Mirror", path.parent)
+    with raises("unreadable", "kind") as caught:
+        load_parts({"kind": "my_attack.py:Mirror"}, path.parent)
+
+    assert reason in str(caught.value)
 
 
 class TestFromAServer:
@@ -168,7 +150,7 @@ class TestFromAServer:
         other = write(MIRROR + "\n", "other/my_attack.py")
         table = load_parts({"kind": f"{write()}:Mirror", "loss": f"{other}:double"})
 
-        with pytest.raises(ConfigError, match=f"^{other}: must not have the name of another file"):
+        with raises("conflict"):
             without_directories(table)
 
     @pytest.mark.parametrize(("key", "name"), [("kind", "Mirror"), ("loss", "double")])
@@ -194,37 +176,35 @@ class TestFromAServer:
     ) -> None:
         path = write("raise AssertionError('was run')")
 
-        with pytest.raises(ConfigError) as caught:
+        with raises("mismatch", "--code") as caught:
             load_announced_parts({"loss": "my_attack.py:double"}, digests, [tmp_path])
 
-        assert str(caught.value) == f"--code: {path} must have the same text as the server's"
+        assert str(path) in str(caught.value)
 
     @pytest.mark.parametrize("form", ["{0}/my_attack.py:Mirror", "../my_attack.py:Mirror"])
     def test_refuses_a_directory(self, write: Write, tmp_path: Path, form: str) -> None:
         digests = {"my_attack.py": sha256(write().read_bytes()).digest()}
         (tmp_path / "code").mkdir()
 
-        with pytest.raises(ConfigError, match=r"must be FILE.py:NAME without a directory$"):
+        with raises("invalid-value", "kind"):
             load_announced_parts({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
 
     @pytest.mark.parametrize("file", ["my_attack.py", "a" * 5000 + ".py"], ids=["short", "long"])
     def test_needs_a_directory_that_has_the_file(self, tmp_path: Path, file: str) -> None:
         table = {"kind": f"{file}:Mirror"}
 
-        with pytest.raises(
-            ConfigError, match=rf"^--code is missing: must be the directory of {file}"
-        ):
-            load_announced_parts(table, {}, [])
-        with pytest.raises(ConfigError, match=rf"^--code {tmp_path}: must have {file}$"):
-            load_announced_parts(table, {}, [tmp_path])
+        for directories in ([], [tmp_path]):
+            with raises("missing", "--code") as caught:
+                load_announced_parts(table, {}, directories)
+            assert file in str(caught.value)
 
 
 def test_never_runs_a_file_when_a_name_is_looked_up(write: Write) -> None:
     path = write("raise AssertionError('was run')")
 
-    with pytest.raises(ConfigError, match="must be loaded first"):
+    with raises("unknown-name"):
         loaded_part(f"{path}:Mirror")
-    with pytest.raises(ConfigError, match="must be loaded first"):
+    with raises("unknown-name"):
         loaded_function(f"{path}:double")
 
 

@@ -1,10 +1,10 @@
-"""Classes and functions from Python files, to which an experiment refers by "FILE.py:NAME".
+"""Load the classes and functions that an experiment references as "FILE.py:NAME".
 
-`kind = "./my_attack.py:Mirror"` names a part's class, any other key a function, such as
-`model = "./nets.py:cnn"`. Only `load_parts` and `load_announced_parts` run a file. The first is for
-experiment files and options on this machine. The second is for what a server names to devices, by
-file name and SHA-256; it searches only directories given with --code. `loaded_part` and
-`loaded_function` run nothing, so that no message can make a process run a file.
+The key `kind` references a component class ("./my_attack.py:Mirror"); any other key references a
+function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_parts` handles local
+experiment files and options. `load_announced_parts` handles the files that a server announces by
+name and SHA-256, and searches only the --code directories. Lookups never execute a file, so a
+network message cannot make a process run code that its user did not provide.
 """
 
 import sys
@@ -17,35 +17,33 @@ from importlib.util import find_spec, module_from_spec
 from itertools import count, takewhile
 from os.path import isfile
 from pathlib import Path, PurePath
+from traceback import walk_tb
 from types import ModuleType
 from typing import Any
 
-from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, unknown, unreadable
+from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, require, unreadable
+from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
-# The newest version of each file with its digest; the classes and functions by reference, with
-# the absolute path of the file; the reference of each class.
-_modules: dict[Path, tuple[bytes, ModuleType]] = {}
-_loaded: dict[str, Callable[..., Any]] = {}
+_modules: dict[Path, tuple[bytes, ModuleType]] = {}  # the latest version of each file, with digest
+_loaded: dict[str, Callable[..., Any]] = {}  # by reference, with an absolute path
 _references: dict[type[Any], str] = {}
 
-# In the name of a source of data, stands for the id of the device.
+# The placeholder for the device ID in the name of a data source.
 DEVICE_ID = "{device}"
-
-_LOAD_FIRST = "must be loaded first, by read_experiment or load_parts"
 
 
 def is_reference(value: object) -> bool:
-    """Whether a value names a class or function in a Python file: "FILE.py:NAME"."""
+    """Return True if the value has the form "FILE.py:NAME" or "FILE.py"."""
     return isinstance(value, str) and (".py:" in value or value.endswith(".py"))
 
 
 def load_parts(tables: Any, directory: PurePath | None = None) -> Any:
-    """Load the classes and functions to which nested tables refer; returns absolute references.
+    """Load everything that nested tables reference, and return them with absolute paths.
 
     Args:
-        tables: A table, a list of tables, or any other value, which is returned as it is.
-        directory: Where relative paths start (default: the current directory).
+        tables: A table or a list of tables. Any other value is returned unchanged.
+        directory: The base of relative paths (default: the current directory).
 
     Raises:
         ConfigError: A file cannot be loaded, or has no such dataclass or function.
@@ -53,47 +51,43 @@ def load_parts(tables: Any, directory: PurePath | None = None) -> Any:
 
     def load(key: str, reference: str) -> str:
         path, name = _split(key, reference)
-        with error_context(f"{key} = {reference!r}:"):
+        with error_context(key), error_context(f"= {reference!r}:"):
             return _load(key, (directory or Path()) / path, name)
 
     return _replace_references(tables, load)
 
 
 def loaded_part(kind: str) -> type[Any]:
-    """The class of a kind with an absolute path; raises ConfigError if it was not loaded."""
+    """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
     part = _loaded.get(kind)
     if not isinstance(part, type):
-        raise invalid("kind", kind, _LOAD_FIRST)
+        raise _not_loaded("kind", kind)
     return part
 
 
 def loaded_function(reference: str) -> Callable[..., Any]:
-    """The function that a parameter names: "FILE.py:FUNCTION" with an absolute path.
-
-    Raises:
-        ConfigError: It was not loaded. `read_experiment` loads all functions of an experiment.
-    """
+    """Look up a function by its absolute reference; raises ConfigError if it is not loaded."""
     if reference not in _loaded:
         file, _, name = reference.rpartition(":")
         if Path(file) in _modules:
-            _member("function", Path(file), name)  # a better error, if there is none of that name
-        raise invalid("function", reference, _LOAD_FIRST)
+            _member("function", Path(file), name)  # raises a better error for an unknown name
+        raise _not_loaded("function", reference)
     return _loaded[reference]
 
 
 def reference_of(part: object) -> str | None:
-    """The kind of a part whose class was loaded from a file; None for other parts."""
+    """The reference of a component's class, or None if it was not loaded from a file."""
     return _references.get(type(part))
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
-    """The SHA-256 of each Python file to which loaded tables refer, from when it was run."""
+    """The SHA-256 of each referenced Python file, as it was when it was loaded."""
     digests = {}
 
     def add(key: str, reference: str) -> str:
         path = Path(_split(key, reference)[0])
         if path not in _modules:
-            raise invalid(key, reference, _LOAD_FIRST)
+            raise _not_loaded(key, reference)
         digests[path] = _modules[path][0]
         return reference
 
@@ -102,39 +96,35 @@ def referenced_files(tables: Any) -> dict[Path, bytes]:
 
 
 def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
-    """Loaded tables as a server sends them to devices, and the SHA-256 of each file by its name.
-
-    Raises:
-        ConfigError: Two of the files have the same name.
-    """
+    """Strip directories from references, for devices; also return the digests by file name."""
     digests: dict[str, bytes] = {}
     for path, digest in referenced_files(tables).items():
         if digests.setdefault(path.name, digest) != digest:
-            raise ConfigError(f"{path}: must not have the name of another file; devices go by it")
+            message = f"two plug-in files are named {path.name}, so devices cannot tell them apart"
+            raise ConfigError(f"{message}; rename {path}", code="conflict")
     return _replace_references(tables, lambda _, reference: PurePath(reference).name), digests
 
 
 def load_announced_parts(
     tables: Any, digests: Mapping[str, bytes], directories: Sequence[Path]
 ) -> Any:
-    """Load the classes and functions that a server names, as `load_parts` does.
-
-    Args:
-        tables: From `without_directories` at the server.
-        digests: As `tables`.
-        directories: Those given with --code.
+    """Load the tables and digests of a server's `without_directories` from --code directories.
 
     Raises:
-        ConfigError: None of the directories has such a file with the server's text.
+        ConfigError: No directory contains a file with the announced name and digest.
     """
 
     def load(key: str, reference: str) -> str:
         file, name = _split(key, reference)
-        if file != PurePath(file).name:
-            raise invalid(key, reference, "must be FILE.py:NAME without a directory")
+        require(file == PurePath(file).name, key, reference, "must not include a directory")
         return _load(key, _find(file, digests.get(file), directories), name)
 
     return _replace_references(tables, load)
+
+
+def _not_loaded(key: str, reference: str) -> ConfigError:
+    message = f"{reference} is not loaded; call read_experiment or load_parts first"
+    return ConfigError(message, key=key, code="unknown-name")
 
 
 def _replace_references(tables: Any, replace: Callable[[str, str], str]) -> Any:
@@ -152,33 +142,29 @@ def _replace_references(tables: Any, replace: Callable[[str, str], str]) -> Any:
 def _split(key: str, reference: str) -> tuple[str, str]:
     path, _, name = reference.rpartition(":")
     if not path.endswith(".py") or not name:
-        example = "CLASS, for example ./my_attack.py:Mirror"
-        if key != "kind":
-            example = "FUNCTION, for example ./my_model.py:network"
-        raise invalid(key, reference, f"must be FILE.py:{example}")
+        form = "FILE.py:CLASS" if key == "kind" else "FILE.py:FUNCTION"
+        raise invalid(key, reference, f"must have the form {form}")
     return path, name
 
 
 def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
-    """The file of that name with that digest in one of the directories."""
-    if not directories:
-        raise ConfigError(
-            f"--code is missing: must be the directory of {file}, which the run needs"
-        )
+    """Find the file with this name and digest in the directories."""
     # Path.is_file would raise OSError for a name that is too long.
     found = [path for directory in directories if isfile(path := directory / file)]
     for path in found:
         if sha256(_read(path)).digest() == digest:
             return path
     if found:
-        raise ConfigError(f"--code: {found[0]} must have the same text as the server's")
-    raise ConfigError(f"--code {', '.join(map(str, directories))}: must have {file}")
+        message = f"{found[0]} differs from the server's file; copy the server's version there"
+        raise ConfigError(message, key="--code", code="mismatch")
+    message = f"the experiment requires {file}; pass the directory that contains it with --code"
+    raise ConfigError(message, key="--code", code="missing")
 
 
 def _load(key: str, path: PurePath, name: str) -> str:
-    """Load a dataclass, if the key is `kind`, or else a function; returns its reference.
+    """Load a dataclass (if the key is `kind`) or a function, and return its absolute reference.
 
-    With {device} in the name, the key `data` names one function for each device.
+    If the name in `data` contains {device}, one function per device is loaded.
     """
     path = Path(path).resolve()
     _, module = _run(path)
@@ -194,18 +180,18 @@ def _load(key: str, path: PurePath, name: str) -> str:
 
 
 def _member(key: str, path: Path, name: str) -> Any:
-    """The dataclass or function of that name in a file that has been run."""
+    """Get a dataclass or function from a loaded file."""
     members = vars(module := _modules[path][1])
-    fits, what = (_is_part, "dataclass") if key == "kind" else (callable, "function")
+    fits, what = (_is_component, "dataclass") if key == "kind" else (callable, "function")
     if name not in members:
         own = [key for key, value in members.items() if fits(value) and _is_from(module, value)]
-        raise unknown(f"{what} of {path}", name, own)
+        raise ConfigError(f"{path}: {unknown(what, name, own)}", code="unknown-name")
     if not fits(members[name]):
-        raise ConfigError(f"{name} of {path}: must be a {what}")
+        raise ConfigError(f"{name} in {path} is not a {what}", code="wrong-type")
     return members[name]
 
 
-def _is_part(value: object) -> bool:
+def _is_component(value: object) -> bool:
     return isinstance(value, type) and is_dataclass(value)
 
 
@@ -214,13 +200,13 @@ def _is_from(module: ModuleType, value: object) -> bool:
 
 
 def _run(path: Path) -> tuple[bytes, ModuleType]:
-    """Run a file as a module, unless it was run before with the same text."""
+    """Execute a file as a module, unless the same content is already loaded."""
     text = _read(path)
     digest = sha256(text).digest()
     if path in _modules and _modules[path][0] == digest:
         return _modules[path]
     if str(path.parent) not in sys.path:
-        sys.path.append(str(path.parent))  # for modules beside the file, and spawned processes
+        sys.path.append(str(path.parent))  # for sibling modules and spawned processes
     module, imported = _new_module(path), set(sys.modules)
     sys.modules[module.__name__] = module  # dataclasses and pickle look it up by name
     try:
@@ -228,22 +214,23 @@ def _run(path: Path) -> tuple[bytes, ModuleType]:
     except (Exception, SystemExit) as error:
         del sys.modules[module.__name__]
         if isinstance(error, ModuleNotFoundError) and error.name == "torch":
-            raise ConfigError(f"{path} {NEEDS_PYTORCH}") from error
-        raise ConfigError(f"{path} cannot be loaded: {_last_line(error, path)}") from error
-    # A file that it has imported must not be run again: pickle would find other classes.
+            raise ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed") from error
+        message = f"{path} cannot be loaded: {_last_line(error, path)}"
+        raise ConfigError(message, code="unreadable") from error
+    # Do not execute an imported sibling twice: pickle would see two versions of its classes.
     for name in sys.modules.keys() - imported:
-        if isfile(beside := path.parent / f"{name}.py") and _import_spec(beside) is not None:
-            _modules[beside] = sha256(_read(beside)).digest(), sys.modules[name]
+        if isfile(sibling := path.parent / f"{name}.py") and _import_spec(sibling) is not None:
+            _modules[sibling] = sha256(_read(sibling)).digest(), sys.modules[name]
     _modules[path] = digest, module
     return _modules[path]
 
 
 def _new_module(path: Path) -> ModuleType:
-    """An empty module for a file, with the name by which any process imports it, if any."""
-    invalidate_caches()  # the file may be newer than Python's list of the directory
+    """Create an empty module for a file, under its importable name if it has one."""
+    invalidate_caches()  # the file may be newer than Python's cached directory listing
     if (spec := _import_spec(path)) is not None:
         return module_from_spec(spec)
-    # It must not hide another module. The error of pickle quotes this name.
+    # This name cannot shadow a real module, and it explains the fix in pickle's error message.
     module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
     module.__file__ = str(path)
     return module
@@ -253,7 +240,7 @@ def _import_spec(path: Path) -> ModuleSpec | None:
     """The spec with which `import NAME` would load the file NAME.py; None if it would not."""
     try:
         spec = None if "." in path.stem else find_spec(path.stem)
-    except ValueError:  # a module of that name was made without a file
+    except ValueError:  # a module with that name exists but has no file
         return None
     return spec if spec and spec.origin and Path(spec.origin).resolve() == path else None
 
@@ -266,11 +253,8 @@ def _read(path: Path) -> bytes:
 
 
 def _last_line(error: BaseException, path: Path) -> str:
-    """The last line of an exception's traceback, after the line number in the file."""
-    line, trace = None, error.__traceback__
-    while trace is not None:
-        if trace.tb_frame.f_code.co_filename == str(path):
-            line = trace.tb_lineno
-        trace = trace.tb_next
-    place = "" if line is None else f"line {line}: "
+    """Describe an exception, with the number of the line in the file that raised it."""
+    frames = walk_tb(error.__traceback__)
+    lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
+    place = f"line {lines[-1]}: " if lines else ""
     return f"{place}{type(error).__name__}: {error}"
