@@ -43,6 +43,7 @@ WEIGHTED: list[dict[str, Any]] = [
     *({"kind": kind} for kind in ("geometric-median", "caf", "centered-clipping")),
     *({"kind": kind} for kind in ("maximum-correntropy", "norm-thresholding", "mean-of-senders")),
     *({"kind": kind, "trim": 0.25} for kind in ("trimmed-mean", "phocas")),
+    *({"kind": kind} for kind in ("krum", "multi-krum")),
     *({"kind": kind, "neighbors": "n-f-1"} for kind in ("krum", "multi-krum")),
     {"kind": "mda", "exact": False},
     {"kind": "monna", "trusted": 0},

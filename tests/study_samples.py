@@ -44,7 +44,7 @@ HERE = Path(__file__).parent
 
 @dataclass(frozen=True)
 class Gate:
-    def check(self, n, f):
+    def shortfall(self, n, f):
         pass
 
     def __call__(self, vectors, context):

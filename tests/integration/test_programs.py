@@ -267,7 +267,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Mean:
-    def check(self, n, f): ...
+    def shortfall(self, n, f): ...
 
     def __call__(self, vectors, context):
         return vectors.mean(axs=0)

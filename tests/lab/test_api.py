@@ -34,7 +34,7 @@ DIGITS = {"kind": "softmax-regression", "data": "digits", "split": "label"}
 class Constant:
     value: float
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> None:
         pass
 
     def __call__(self, vectors: Any, context: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Apply a rule outside of a run."""
+"""Aggregate vectors in a custom training loop, outside of a run."""
 
 import warnings
 from collections.abc import Mapping
@@ -20,68 +20,64 @@ from comlad.aggregation._weighting import (
     tolerated_count,
 )
 from comlad.config import require
+from comlad.errors import ConfigError
 
 
 def aggregate(
     vectors: ArrayLike,
-    rule: str | Mapping[str, object] | Aggregator | Aggregation,
+    aggregator: str | Mapping[str, object] | Aggregator | Aggregation,
     f: int | float,
     *,
     weights: ArrayLike | None = None,
     rng: Generator | int | None = None,
     previous: ArrayLike | None = None,
 ) -> Any:
-    """Aggregate n vectors, up to f of them Byzantine, with a robust rule.
+    """Robustly aggregate n vectors, up to f of which may be Byzantine.
 
         aggregate(gradients, "krum", f=2)
         aggregate(gradients, TrimmedMean(trim=3), f=2)
         aggregate(gradients, {"kind": "median", "before": [{"kind": "nnm"}]}, f=2)
         aggregate(gradients, "trimmed-mean", f=0.18, weights=[188, 60, 35, 25, 16, 11, 4, 2])
 
-    As in a run, a vector with an infinite or NaN value is left out, as one of the f. A rule that
-    removes fewer than f outliers gives a UserWarning.
+    As in a run, a vector that contains infinity or NaN is dropped and counts toward f. An
+    aggregator that is configured to remove fewer than f outliers issues a UserWarning.
 
     Args:
-        vectors: Shape (n, Q), a row for each device: an array, a tensor, or a list of them.
-        rule: The rule's kind, its table as in an experiment file, or the rule itself.
-        f: The number of vectors that may be Byzantine, or their share. With weights a number
-            covers the heaviest vectors, and a share is one of the sum of the weights.
-        weights: The number of samples behind each vector, shape (n,), whole numbers from 1 to
-            2^53. The result is that of the rule on so many copies of each vector.
-        rng: A generator or a seed, for rules that draw; default: new random numbers.
-        previous: The aggregate of the previous step, shape (Q,), for centered-clipping, which
-            otherwise starts at zero.
+        vectors: An array, a tensor or a list of either, shape (n, Q), with one row per device.
+        aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
+        f: The number or fraction of the vectors that may be Byzantine. With weights, a number
+            covers the heaviest vectors, and a fraction refers to the total weight.
+        weights: The number of samples behind each vector: integers from 1 to 2^53, shape (n,). A
+            vector with weight w counts as w copies.
+        rng: A generator or a seed for randomized aggregators (default: unseeded).
+        previous: The previous aggregate, shape (Q,), for centered-clipping (default: zero).
 
     Returns:
-        The aggregate, shape (Q,): a float64 array, or for tensors a tensor of their type on their
-        device, without a graph.
+        The aggregate, shape (Q,). It is a float64 array, or for tensor inputs a detached tensor
+        with the same dtype and device.
 
     Raises:
-        ConfigError: The rule does not work for these n, f and weights, more than f vectors are
-            not finite, or an argument is malformed.
+        ConfigError: The aggregator does not support this n, f or weights, more than f vectors are
+            not finite, or an argument is invalid.
     """
     matrix = to_array("vectors", vectors)
-    right = "must have the shape (n, Q), with a row for each device"
-    require(matrix.ndim == 2, "shape of vectors", matrix.shape, right)
+    require(matrix.ndim == 2, "vectors.shape", matrix.shape, "must be (n, Q), one row per device")
     check_tolerance("f", f)
     if previous is not None:
         previous = to_array("previous", previous).astype(np.float64, copy=False)
-        right = f"must be {matrix.shape[1:]}, as for each of the vectors"
-        require(previous.shape == matrix.shape[1:], "shape of previous", previous.shape, right)
-    aggregation, n = Aggregation.of(rule), len(matrix)
+        shape = matrix.shape[1:]
+        require(previous.shape == shape, "previous.shape", previous.shape, f"must be {shape}")
+    aggregation, n = Aggregation.of(aggregator), len(matrix)
     context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
     if weights is None:
-        require(context.f > 0 or f == 0, "f", f, f"is less than one of {n} vectors; must be more")
+        require(context.f > 0 or f == 0, "f", f, f"must cover at least one of {n} vectors")
     else:
         context = _weighted(context, aggregation, weights, f, n)
-    not_finite = ~finite_rows(matrix)
-    if context.weights is None:
-        what, count, most = "vectors", int(not_finite.sum()), "f"
-    else:
-        what, count, most = "the weight of vectors", int(context.weights[not_finite].sum()), "F"
-    right = f"must be at most {most} = {context.f}"
-    require(count <= context.f, f"{what} that are not finite", count, right)
-    unit = "vectors" if weights is None else "samples"
+    unit, not_finite = "vectors" if weights is None else "samples", ~finite_rows(matrix)
+    count = int((not_finite if context.weights is None else context.weights[not_finite]).sum())
+    if count > context.f:
+        message = f"NaN or infinity affects {count} of the {unit}, but f allows only {context.f}"
+        raise ConfigError(message, key="vectors", code="not-finite")
     if warning := aggregation.warning(context.count(matrix), context.f, unit):
         warnings.warn(warning, stacklevel=2)
     return to_type_of(vectors, aggregation(matrix, context))
@@ -90,12 +86,14 @@ def aggregate(
 def _weighted(
     context: Context, aggregation: Aggregation, weights: ArrayLike, f: int | float, n: int
 ) -> Context:
-    """The context with the checked weights of n vectors, and with F."""
+    """Validate the weights of n vectors, and add them and F to the context."""
     shape = to_array("weights", weights).shape
-    require(shape == (n,), "shape of weights", shape, f"must be ({n},), one for each vector")
+    require(shape == (n,), "weights.shape", shape, f"must be ({n},), one weight per vector")
     counts = np.asarray(weights).tolist()
     for row, count in enumerate(counts):
-        require(is_sample_count(count), f"weights[{row}]", count, f"must be {SAMPLE_COUNT}")
+        if not is_sample_count(count):
+            message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
+            raise ConfigError(message, key="weights")
     weighting = Weighting.of(dict(enumerate(map(int, counts))), f, noun="vector", are_true=True)
     aggregation.check_weighted()
     weighting.check(aggregation, "f")

@@ -14,11 +14,12 @@ from comlad.aggregation._bulyan import Bulyan
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
 from comlad.aggregation._copies import of_rows
-from comlad.aggregation._krum import Krum, MultiKrum
+from comlad.aggregation._krum import MultiKrum
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
 from comlad.aggregation._median import Median
+from comlad.aggregation._monna import MERGED_VECTORS
 from comlad.aggregation._nnm import Mixing, NearestNeighborMixing
 from comlad.aggregation._protocol import (
     Aggregator,
@@ -30,11 +31,12 @@ from comlad.aggregation._protocol import (
     RobustAggregator,
     RobustPreAggregator,
     UsesTrustedDevice,
+    require_enough,
 )
-from comlad.aggregation._rows import Rows
+from comlad.aggregation._rows import Matrix, Rows
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._trimmed_mean import TrimmedMean
-from comlad.config import error_context, has_shortcut, invalid, require
+from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
 
 # The parts that can read `Rows`. Those of plug-ins, also subclasses, expect an array.
@@ -53,18 +55,26 @@ class Aggregation:
         default_factory=dict, init=False, repr=False, compare=False
     )
 
-    @classmethod
-    def of(cls, rule: "str | Mapping[str, object] | Aggregator | Aggregation") -> "Aggregation":
-        """The aggregation of a rule's kind, its table, or the rule itself.
+    def __post_init__(self) -> None:
+        for cls in map(type, (*self.before, self.rule)):
+            # An inherited `shortfall` would silently take the place of the class's own `check`.
+            if not hasattr(cls, "shortfall") or replaces_only(cls, "check", "shortfall"):
+                raise ConfigError(
+                    f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
+                    "vectors are too few, or None; it replaces check(n, f)",
+                    code="renamed" if hasattr(cls, "check") else "missing",
+                )
 
-        Raises:
-            ConfigError: A kind or parameter is unknown or invalid.
-        """
-        if isinstance(rule, Aggregation):
-            return rule
-        if isinstance(rule, str):
-            rule = {"kind": rule}
-        return cls.from_table(rule) if isinstance(rule, Mapping) else cls(rule)
+    @classmethod
+    def of(
+        cls, aggregator: "str | Mapping[str, object] | Aggregator | Aggregation"
+    ) -> "Aggregation":
+        """Build an aggregation from a kind, an [aggregator] table or an aggregator object."""
+        if isinstance(aggregator, Aggregation):
+            return aggregator
+        if isinstance(aggregator, str):
+            aggregator = {"kind": aggregator}
+        return cls.from_table(aggregator) if isinstance(aggregator, Mapping) else cls(aggregator)
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Aggregation":
@@ -92,87 +102,81 @@ class Aggregation:
         before = [PREAGGREGATORS.write(each) for each in self.before]
         return {**AGGREGATORS.write(self.rule), "before": before}
 
-    def check(self, n: int, f: int) -> None:
-        """Raise ConfigError unless every part works for n vectors, f of them Byzantine."""
-        for part in self.before:
-            part.check(n, f)
-            n, f = part.output_counts(n, f)
-        self.rule.check(n, f)
-
     def shortfall(self, n: int, f: int) -> str | None:
-        """The reason why n vectors, f of them Byzantine, are too few; None if they suffice."""
-        try:
-            self.check(n, f)
-        except ConfigError as error:
-            return str(error)
-        return None
+        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
+        for component in self.before:
+            if (reason := component.shortfall(n, f)) is not None:
+                return reason
+            n, f = component.output_counts(n, f)
+        return self.rule.shortfall(n, f)
 
     def sample_shortfall(self, total: int, byzantine: int) -> str | None:
-        """The same for weighted vectors of total weight W, of which F may be Byzantine."""
-        try:
-            self.check_samples(total, byzantine)
-        except ConfigError as error:
-            return str(error)
-        return None
+        """The `shortfall` of weighted vectors with total weight W and Byzantine weight F."""
+        if 2 * byzantine >= total and self.uses_f:
+            return (
+                f"{byzantine:,} of the {total:,} samples behind these vectors may be Byzantine, "
+                "but the aggregator requires an honest majority"
+            )
+        return self.shortfall(total, byzantine)
 
     def shortfall_of(self, vectors: NDArray[np.floating], context: Context) -> str | None:
-        """The reason why the finite rows of a matrix are too few; None if they suffice."""
+        """The `shortfall` of the finite rows of a matrix, including a missing trusted device."""
         vectors, context = _without_infinite(vectors, context)
+        trusted = getattr(self.rule, "trusted", None)
+        if trusted is not None and context.devices is not None and trusted not in context.devices:
+            return f"there is no vector from the trusted device {trusted}"
         if context.weights is not None:
             return self.sample_shortfall(context.count(vectors), context.f)
         return self.shortfall(len(vectors), context.f)
 
-    def check_run(self, devices: int, f: int) -> None:
-        """Raise ConfigError unless it works for a run of devices 0, 1, …, f of them Byzantine.
+    def largest_f(self, n: int, most: int, least: int) -> int:
+        """The largest f in [least, most] that n vectors support; `least` if there is none."""
+        return next((f for f in range(most, least, -1) if self.shortfall(n, f) is None), least)
 
-        It must also work in rounds in which replies of Byzantine devices are rejected, and
-        must get the vector of the trusted device, if it has one.
+    def check(self, n: int, f: int) -> None:
+        """Raise ConfigError if there is a `shortfall`."""
+        require_enough(self.shortfall(n, f))
+
+    def check_samples(self, total: int, byzantine: int) -> None:
+        """Raise ConfigError if there is a `sample_shortfall`."""
+        require_enough(self.sample_shortfall(total, byzantine))
+
+    def check_run(self, devices: int, f: int) -> None:
+        """Raise ConfigError unless the aggregation works for a run with f Byzantine devices.
+
+        This includes the rounds in which the replies of Byzantine devices are rejected.
         """
         self.check(devices, f)
         for rejected in range(1, f + 1):
-            with error_context(f"in a round with {rejected} of {devices} replies rejected:"):
-                self.check(devices - rejected, f - rejected)
+            if (reason := self.shortfall(devices - rejected, f - rejected)) is not None:
+                require_enough(f"fails if {rejected} of {devices} replies are rejected: {reason}")
         if isinstance(self.rule, UsesTrustedDevice):
-            right = f"must be one of 0 to {devices - 1}"
-            require(self.rule.trusted < devices, "trusted", self.rule.trusted, right)
-            n, remaining_f = devices, f
-            for part in self.before:
-                n, remaining_f = part.output_counts(n, remaining_f)
-            right = "no pre-aggregation may merge that device's vector with others"
-            require(n == devices, "trusted", self.rule.trusted, right)
+            trusted = self.rule.trusted
+            require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
+            if self._output_counts(devices, f)[0] != devices:
+                raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
 
     def check_weighted(self) -> None:
-        """Raise ConfigError unless every part has a version for weighted vectors."""
-        for part in (*self.before, self.rule):
-            if (reason := _unweighted_because(part)) is not None:
-                raise ConfigError(f"{part!r} cannot weight by samples: {reason}")
-
-    def check_samples(self, total: int, byzantine: int) -> None:
-        """Raise ConfigError unless it works for vectors of weight W, of which F is Byzantine."""
-        if 2 * byzantine >= total and self.uses_f:
-            found = f"{byzantine:,} of the {total:,} samples of these vectors may be Byzantine"
-            raise ConfigError(f"{found}: must be fewer than half")
-        self.check(total, byzantine)
+        """Raise ConfigError unless every component supports weighted vectors."""
+        for component in (*self.before, self.rule):
+            if (reason := _unweighted_because(component)) is not None:
+                message = f"{component!r} does not support sample weights: {reason}"
+                raise ConfigError(message, code="conflict")
 
     @property
     def uses_f(self) -> bool:
-        """False if no part limits f, as for the mean after clipping."""
-        try:
-            self.check(1, 1)
-        except ConfigError:
-            return True
-        return False
+        """True if a component limits f; False for the mean after clipping, for example."""
+        return self.shortfall(1, 1) is not None
 
     def warning(self, n: int, f: int, unit: str = "vectors") -> str | None:
-        """A warning if the rule's parameters let it remove fewer than f outliers of n vectors."""
-        for part in self.before:
-            n, f = part.output_counts(n, f)
+        """A warning if the aggregator is configured to remove fewer than f outliers."""
+        n, f = self._output_counts(n, f)
         removed_count = getattr(self.rule, "removed_count", None)
         if removed_count is None or (removed := removed_count(n, f)) >= f:
             return None
         return (
-            f"{self.rule} withstands only {removed} of {n} {unit}, but f = {f} may be Byzantine: "
-            "the others enter the aggregate, however large; by default it removes f"
+            f"{self.rule} withstands only {removed} of {n} {unit}, but f = {f} may be Byzantine, "
+            "so attackers can move the aggregate arbitrarily far; the default setting withstands f"
         )
 
     @property
@@ -202,7 +206,7 @@ class Aggregation:
         """
         vectors, context = _without_infinite(vectors, context)
         if context.weights is not None:
-            context = self._checked_weights(context, context.count(vectors))
+            context = self._checked_weights(context, vectors)
         if context.weights is not None:
             for part in self.before:
                 vectors = part(vectors, context)
@@ -235,7 +239,7 @@ class Aggregation:
             ConfigError: A part does not work for so many vectors.
         """
         if context.weights is not None:
-            context = self._checked_weights(context, context.count(rows))
+            context = self._checked_weights(context, rows)
         plan = _Plan.of(self, len(rows), context.f) if context.weights is None else None
         parts = cast("tuple[ColumnwisePreAggregator, ...]", self.before)
         transform = parts[0].column_transform(rows, context) if parts else np.asarray
@@ -247,10 +251,18 @@ class Aggregation:
                 transform, rule = distinct, replace(rule, copies=copies)
         return by_columns(lambda block: rule(transform(block), True), rows, plan.rows, out)
 
-    def _checked_weights(self, context: Context, total: int) -> Context:
+    def _output_counts(self, n: int, f: int) -> tuple[int, int]:
+        for component in self.before:
+            n, f = component.output_counts(n, f)
+        return n, f
+
+    def _checked_weights(self, context: Context, vectors: Matrix) -> Context:
+        """Check the weights, and drop them if they are equal and the unweighted form applies."""
         self.check_weighted()
-        self.check_samples(total, context.f)
-        return context.without_equal_weights()
+        self.check_samples(context.count(vectors), context.f)
+        plain = context.without_equal_weights()
+        # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
+        return context if plain is context or self.shortfall(len(vectors), plain.f) else plain
 
     def _apply_rule(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         aggregate = self.rule(vectors, context)
@@ -322,25 +334,19 @@ def finite_rows(vectors: NDArray[np.floating]) -> NDArray[np.bool_]:
     return finite
 
 
-def _unweighted_because(part: Any) -> str | None:
-    """The reason why a part has no weighted version, with the way out; None if it has one."""
-    reason = None
-    match part:
-        case Krum(neighbors="n-f-2") | MultiKrum(neighbors="n-f-2"):
-            reason = 'the 2 of n − f − 2 counts vectors; use neighbors = "n-f-1"'
+def _unweighted_because(component: Any) -> str | None:
+    """The reason why a component has no weighted version, and the fix; None if it has one."""
+    match component:
         case MultiKrum(select=int()):
-            reason = "select counts vectors; leave it out"
+            return "select is a number of vectors; remove it"
         case TrimmedMean(trim=int()) | Phocas(trim=int()):
-            reason = "a whole number as trim counts vectors; give a share, or leave it out"
+            return "an integer trim is a number of vectors; use a fraction or remove it"
         case Bulyan():
-            reason = 'it counts vectors; use multi-krum with neighbors = "n-f-1"'
+            return "it selects one vector at a time; use multi-krum"
         case MDA(exact=True) | SMEA():
-            reason = "it chooses a subset of whole devices; use caf, or mda with exact = false"
+            return "it selects a subset of whole devices; use caf, or mda with exact = false"
         case Bucketing():
-            reason = "a small Byzantine device would spoil the bucket of a large one; use nnm"
-        case _ if not (
-            getattr(part, "uses_weights", False)
-            and has_shortcut(part.__class__, "__call__", "uses_weights")
-        ):
-            reason = "its class must use context.weights, and say so by uses_weights = True"
-    return reason
+            return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
+    is_declared = has_shortcut(component.__class__, "__call__", "uses_weights")
+    fix = "its class must use context.weights and set uses_weights = True"
+    return None if is_declared and component.uses_weights else fix

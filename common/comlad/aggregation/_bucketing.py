@@ -6,7 +6,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._protocol import ColumnTransform, Context
+from comlad.aggregation._protocol import (
+    ColumnTransform,
+    Context,
+    checked_count,
+)
 from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
@@ -28,13 +32,14 @@ class Bucketing:
     def __post_init__(self) -> None:
         require(self.size >= 1, "size", self.size, "must be at least 1")
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> str | None:
         buckets, byzantine = self.output_counts(n, f)
-        right = (
-            f"{byzantine} of {buckets} buckets may contain one of {f} Byzantine vectors; "
-            "must be fewer than half"
+        if 0 <= 2 * byzantine < buckets:
+            return None
+        return (
+            f"Bucketing with size = {self.size} puts {n} vectors into {buckets} buckets, and "
+            f"{byzantine} of the buckets may be Byzantine; it requires an honest majority"
         )
-        require(0 <= 2 * byzantine < buckets, "size", self.size, right)
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         buckets = -(-n // self.size)
@@ -44,8 +49,7 @@ class Bucketing:
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        n = len(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         if self.size == 1:
             return np.copy  # in their order, so that each still belongs to its device
         order = context.rng.permutation(n)

@@ -11,8 +11,7 @@ from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._columns import SortedColumns, mean_around_median
 from comlad.aggregation._distances import squared_distances
 from comlad.aggregation._krum import krum_scores
-from comlad.aggregation._protocol import Context
-from comlad.config import require
+from comlad.aggregation._protocol import Context, checked_count, unmet
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,9 +27,8 @@ class Bulyan:
     Needs n ≥ 4f + 3.
     """
 
-    def check(self, n: int, f: int) -> None:
-        right = f"Bulyan needs 0 ≤ 4f ≤ n − 3, and n is {n}"
-        require(0 <= 4 * f <= n - 3, "f", f, right)
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= 4 * f <= n - 3 else unmet(self, "n ≥ 4f + 3", n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """(√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
@@ -51,8 +49,7 @@ class Bulyan:
         return (within + math.sqrt(2 * f / (n - 3 * f))) ** 2
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = len(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
         selected = np.sort(order[_select(distances, context.f)])

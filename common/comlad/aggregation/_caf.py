@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import weighted_sum
 from comlad.aggregation._copies import as_factors
 from comlad.aggregation._distances import inner_products, rows_in_range
-from comlad.aggregation._protocol import Context, require_honest_majority
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 
 @dataclass(frozen=True, slots=True)
-class CAF:
+class CAF(NeedsHonestMajority):
     """The covariance-bound-agnostic filter (Allouah, Guerraoui and Stephan, ICML 2025).
 
     "Towards Trustworthy Federated Learning with Untrusted Participants". The weights c_i start
@@ -28,9 +28,6 @@ class CAF:
     """
 
     uses_weights: ClassVar[bool] = True
-
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("CAF", n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """2f/(n − 3f) · (1 + √(2(1 + ρ)))², where ρ = f/(n − 2f); infinite for n ≤ 3f.
@@ -52,8 +49,7 @@ class CAF:
         return 2 * f / (n - 3 * f) * (1 + math.sqrt(2 * (n - f) / (n - 2 * f))) ** 2
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         gram = inner_products(vectors, context.weights)
         rows = rows_in_range(gram, context.weights)
         gram = gram[np.ix_(rows, rows)]

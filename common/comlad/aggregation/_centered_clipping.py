@@ -9,12 +9,12 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import weighted_sum
 from comlad.aggregation._copies import as_factors, median_of
 from comlad.aggregation._distances import squared_distances_to
-from comlad.aggregation._protocol import Context, require_honest_majority
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.config import require
 
 
 @dataclass(frozen=True, slots=True)
-class CenteredClipping:
+class CenteredClipping(NeedsHonestMajority):
     """The mean of vectors clipped around the previous aggregate (Karimireddy et al., ICML 2021).
 
     Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization":
@@ -37,6 +37,7 @@ class CenteredClipping:
     radius: float | None = None
     iterations: int = 3
 
+    uses_previous: ClassVar[bool] = True
     uses_weights: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -44,16 +45,8 @@ class CenteredClipping:
             require(self.radius > 0, "radius", self.radius, "must be above 0")
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
-    @property
-    def uses_previous(self) -> bool:
-        return True
-
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("centered clipping", n, f)
-
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, dimension = context.count(vectors), vectors.shape[1]
-        self.check(n, context.f)
+        n, dimension = checked_count(self, vectors, context), vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
         for _ in range(self.iterations):
             distances = np.sqrt(squared_distances_to(vectors, center))

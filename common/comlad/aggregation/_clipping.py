@@ -10,7 +10,13 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._copies import order_statistic
 from comlad.aggregation._distances import norms
-from comlad.aggregation._protocol import ColumnTransform, Context, require_honest_majority
+from comlad.aggregation._protocol import (
+    ColumnTransform,
+    Context,
+    NeedsHonestMajority,
+    checked_count,
+    unmet,
+)
 from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
@@ -40,8 +46,8 @@ class Clipping:
         )
         require(is_valid, "limit", self.limit, right)
 
-    def check(self, n: int, f: int) -> None:
-        require(n >= 1, "n", n, "clipping needs at least one vector")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
@@ -50,13 +56,13 @@ class Clipping:
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        self.check(context.count(vectors), context.f)
+        checked_count(self, vectors, context)
         lengths = norms(vectors)
         return _clip(lengths, float(np.median(lengths)) if self.limit == "median" else self.limit)
 
 
 @dataclass(frozen=True, slots=True)
-class AdaptiveRobustClipping:
+class AdaptiveRobustClipping(NeedsHonestMajority):
     """Clip the k largest vectors to the norm of the next one (ARC, Allouah et al., ICLR 2025).
 
     k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive
@@ -64,9 +70,6 @@ class AdaptiveRobustClipping:
     """
 
     uses_weights: ClassVar[bool] = True
-
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("adaptive robust clipping", n, f)
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
@@ -90,8 +93,7 @@ class AdaptiveRobustClipping:
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        self.check(context.count(vectors), context.f)
-        n, lengths = context.count(vectors), norms(vectors)
+        n, lengths = checked_count(self, vectors, context), norms(vectors)
         limit = order_statistic(lengths, context.weights, n - _most_clipped(n, context.f) - 1)
         return _clip(lengths, float(limit))
 

@@ -72,7 +72,9 @@ def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> 
     rows = np.flatnonzero(gram.diagonal() < _LARGEST_SQUARE)
     kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
     if kept <= n // 2:
-        raise ConfigError("the squared norms of half of the vectors or more overflow")
+        raise ConfigError(
+            "the squared norms of at least half of the vectors overflow", code="not-finite"
+        )
     return rows
 
 

@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import weighted_sum
 from comlad.aggregation._copies import as_factors, of_rows
 from comlad.aggregation._distances import inner_products, rows_in_range, squared_distances_to_mean
-from comlad.aggregation._protocol import Context, require_honest_majority
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 
 @dataclass(frozen=True, slots=True)
-class FABA:
+class FABA(NeedsHonestMajority):
     """The mean after removing, f times, the vector farthest from the mean (Xia et al., IJCAI 2019).
 
     The mean is computed again after each removal. "FABA: An Algorithm for Fast Aggregation
@@ -24,9 +24,6 @@ class FABA:
     """
 
     uses_weights: ClassVar[bool] = True
-
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("FABA", n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """(f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
@@ -45,8 +42,7 @@ class FABA:
         return (f * (1 + 2 * f / (n - 2 * f)) + math.sqrt(f)) ** 2 / (n - f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         gram = inner_products(vectors, context.weights)[np.ix_(order, order)]
         # Vectors that are out of range are the farthest from any mean: they are removed first.

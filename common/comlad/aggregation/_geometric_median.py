@@ -18,7 +18,7 @@ from comlad.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.aggregation._protocol import Context, require_honest_majority
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.config import require
 
 # With this many steps the result counts as exact. Some dozens are usually enough, and each
@@ -29,7 +29,7 @@ _TOLERANCE = 1e-12
 
 
 @dataclass(frozen=True, slots=True)
-class GeometricMedian:
+class GeometricMedian(NeedsHonestMajority):
     """The point with the smallest sum of distances to all vectors (RFA, Pillutla et al., 2022).
 
     "Robust Aggregation for Federated Learning", IEEE Transactions on Signal Processing 70,
@@ -59,9 +59,6 @@ class GeometricMedian:
             right = "must be a positive number"
             require(0 < self.smoothing < math.inf, "smoothing", self.smoothing, right)
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("the geometric median", n, f)
-
     def kappa(self, n: int, f: int) -> float:
         """4(1 + f/(n − 2f))², of the exact geometric median (Allouah et al., AISTATS 2023).
 
@@ -74,7 +71,7 @@ class GeometricMedian:
         return 4 * (1 + f / (n - 2 * f)) ** 2
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        self.check(context.count(vectors), context.f)
+        checked_count(self, vectors, context)
         gram = inner_products(vectors, context.weights)
         rows = rows_in_range(gram, context.weights)
         gram = gram[np.ix_(rows, rows)]

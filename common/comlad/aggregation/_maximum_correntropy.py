@@ -16,7 +16,7 @@ from comlad.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.aggregation._protocol import Context, require_honest_majority
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.config import require
 
 # The length of the last step at most, in bandwidths.
@@ -24,7 +24,7 @@ _TOLERANCE = 1e-8
 
 
 @dataclass(frozen=True, slots=True)
-class MaximumCorrentropy:
+class MaximumCorrentropy(NeedsHonestMajority):
     """A local maximum of Σ exp(−‖z − x_i‖² / 2σ²) (Luan, Li, Liu and Chen, TNNLS 36(1), 2025).
 
     "Robust federated learning: maximum correntropy aggregation against Byzantine attacks".
@@ -51,12 +51,8 @@ class MaximumCorrentropy:
             require(0 < self.bandwidth < math.inf, "bandwidth", self.bandwidth, right)
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("maximum correntropy", n, f)
-
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         start = by_columns(median_rule(n, context.weights), vectors)
         squares = squared_distances_to(vectors, start)
         if self.bandwidth is None:

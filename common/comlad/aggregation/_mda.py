@@ -10,8 +10,7 @@ from numpy.typing import NDArray
 from comlad.aggregation._cliques import Conflicts
 from comlad.aggregation._copies import mean_of_first, of_rows, order_statistic
 from comlad.aggregation._distances import squared_distances
-from comlad.aggregation._protocol import Context, require_honest_majority
-from comlad.config import require
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 # The search has up to 1.47^f branches. For f = 50, on the hardest graphs found, it had 30 000
 # and took 0.6 s.
@@ -19,7 +18,7 @@ _MOST = 50
 
 
 @dataclass(frozen=True, slots=True)
-class MDA:
+class MDA(NeedsHonestMajority):
     """The mean of the n − f vectors of smallest diameter (El Mhamdi et al., PODC 2020).
 
     Minimum-diameter averaging, of "Genuinely Distributed Byzantine Machine Learning". The
@@ -39,10 +38,10 @@ class MDA:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("MDA", n, f)
-        right = f"exact MDA needs f ≤ {_MOST}; exact = false is within a factor of 2 of it"
-        require(not self.exact or f <= _MOST, "f", f, right)
+    def shortfall(self, n: int, f: int) -> str | None:
+        if self.exact and f > _MOST:
+            return f"exact MDA requires f ≤ {_MOST}, but f is {f}; set exact = false to approximate"
+        return NeedsHonestMajority.shortfall(self, n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """The lesser of 8f²/(n − f) and ρ(1 + √(n − f))², where ρ = f/(n − 2f).
@@ -68,8 +67,7 @@ class MDA:
         return min(18 * f**2 / size, share * (2 + math.sqrt(size)) ** 2)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
         size = n - context.f

@@ -7,8 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns, weighted_sum
-from comlad.aggregation._protocol import ColumnRule, Context
-from comlad.config import require
+from comlad.aggregation._protocol import (
+    ColumnRule,
+    Context,
+    checked_count,
+    unmet,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,11 +21,11 @@ class Mean:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require(n >= 1, "n", n, "the mean needs at least one vector")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        self.check(context.count(vectors), context.f)
+        checked_count(self, vectors, context)
         if context.weights is not None:
             return weighted_sum(context.weights / context.count(vectors), vectors)
         return by_columns(_mean, vectors)
@@ -54,11 +58,11 @@ class MeanOfSenders:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require(n >= 1, "n", n, "the mean needs at least one vector")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        self.check(context.count(vectors), context.f)
+        checked_count(self, vectors, context)
         weights = np.ones(len(vectors)) if context.weights is None else context.weights
         column = weights.astype(np.float64)[:, None]
 

@@ -18,12 +18,17 @@ from comlad.aggregation._columns import (
     weighted_mean_around,
 )
 from comlad.aggregation._median import Median
-from comlad.aggregation._protocol import ColumnRule, Context, require_honest_majority
-from comlad.aggregation._trimmed_mean import TrimmedMean
+from comlad.aggregation._protocol import (
+    ColumnRule,
+    Context,
+    NeedsHonestMajority,
+    checked_count,
+)
+from comlad.aggregation._trimmed_mean import TrimmedMean, Trimming
 
 
 @dataclass(frozen=True, slots=True)
-class MeanAroundMedian:
+class MeanAroundMedian(NeedsHonestMajority):
     """The mean of the values nearest to the median ("Meamed", Xie et al., arXiv 1802.10116).
 
     In every coordinate it averages the n − f values nearest to the median. Of two equally near
@@ -33,16 +38,12 @@ class MeanAroundMedian:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("the mean around the median", n, f)
-
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the median)."""
         return _kappa(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, f, weights = context.count(vectors), context.f, context.weights
-        self.check(n, f)
+        n, f, weights = checked_count(self, vectors, context), context.f, context.weights
         if weights is None:
             return by_columns(self.column_rule(n, f), vectors)
         rule = partial(weighted_mean_around, weights=weights, trim=(n - 1) // 2, count=n - f)
@@ -53,46 +54,30 @@ class MeanAroundMedian:
 
 
 @dataclass(frozen=True, slots=True)
-class Phocas:
+class Phocas(Trimming):
     """The mean of the values nearest to the trimmed mean (Xie et al., arXiv 1805.09682).
 
-    In every coordinate it averages the n − b values nearest to the mean without the b largest
-    and the b smallest values. Of two equally near values the lesser is taken first. The
-    robustness guarantee needs b ≥ f.
-
-    Args:
-        trim: b: a whole number of values, or a fraction of the vectors; default: f.
+    In every coordinate, it computes the mean without the b largest and the b smallest values, and
+    then averages the n − b values nearest to that mean. Ties go to the smaller value. The
+    robustness guarantee requires b ≥ f.
     """
 
-    trim: int | float | None = None
-
     uses_weights: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        TrimmedMean(self.trim)  # checks the parameter
-
-    def removed_count(self, n: int, f: int) -> int:
-        return TrimmedMean(self.trim).trimmed_count(n, f)
-
-    def check(self, n: int, f: int) -> None:
-        TrimmedMean(self.trim).check(n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
         return _kappa(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, f, weights = context.count(vectors), context.f, context.weights
-        self.check(n, f)
+        n, f, weights = checked_count(self, vectors, context), context.f, context.weights
         if weights is None:
             return by_columns(self.column_rule(n, f), vectors)
-        trim = TrimmedMean(self.trim).trimmed_count(n, f)
+        trim = self.removed_count(n, f)
         rule = partial(weighted_mean_around, weights=weights, trim=trim, count=n - trim)
         return by_columns(rule, vectors)
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
-        count = TrimmedMean(self.trim).trimmed_count(n, f)
-        return SortedColumns(partial(_mean_around_trimmed_mean, trim=count))
+        return SortedColumns(partial(_mean_around_trimmed_mean, trim=self.removed_count(n, f)))
 
 
 def _mean_around_trimmed_mean(columns: Columns, trim: int) -> NDArray[np.float64]:

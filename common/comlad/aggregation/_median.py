@@ -9,12 +9,17 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._columns import median_rule
-from comlad.aggregation._protocol import ColumnRule, Context, require_honest_majority
+from comlad.aggregation._protocol import (
+    ColumnRule,
+    Context,
+    NeedsHonestMajority,
+    checked_count,
+)
 from comlad.aggregation._trimmed_mean import trimmed_mean_of_sparse
 
 
 @dataclass(frozen=True, slots=True)
-class Median:
+class Median(NeedsHonestMajority):
     """The coordinate-wise median (Yin et al., ICML 2018, Definition 1).
 
     For an even number of vectors it is the mean of the two middle values. Needs n > 2f. Where
@@ -24,16 +29,13 @@ class Median:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("the median", n, f)
-
     def kappa(self, n: int, f: int) -> float:
         """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
         return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        self.check(context.count(vectors), context.f)
-        return by_columns(median_rule(context.count(vectors), context.weights), vectors)
+        n = checked_count(self, vectors, context)
+        return by_columns(median_rule(n, context.weights), vectors)
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
         return median_rule(n)

@@ -8,12 +8,15 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import squared_distances_to
-from comlad.aggregation._protocol import Context, require_honest_majority
-from comlad.config import invalid, require
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count, require_enough
+from comlad.config import require
+from comlad.errors import ConfigError
+
+MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that merges vectors"
 
 
 @dataclass(frozen=True, slots=True)
-class MoNNA:
+class MoNNA(NeedsHonestMajority):
     """The mean of the n − f vectors nearest to a trusted device's (Farhadkhani et al., ICML 2023).
 
     "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts
@@ -38,12 +41,8 @@ class MoNNA:
     def __post_init__(self) -> None:
         require(self.trusted >= 0, "trusted", self.trusted, "must be the id of a device")
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("MoNNA", n, f)
-
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         trusted = vectors[self._row(context.devices)]
         nearest = np.argsort(squared_distances_to(vectors, trusted)[order], kind="stable")
@@ -51,7 +50,7 @@ class MoNNA:
 
     def _row(self, devices: tuple[int, ...] | None) -> int:
         if devices is None:
-            right = "MoNNA needs that device's own vector; no pre-aggregation may merge vectors"
-            raise invalid("trusted", self.trusted, right)
-        require(self.trusted in devices, "trusted", self.trusted, "that device sent no vector")
+            raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
+        if self.trusted not in devices:
+            require_enough(f"there is no vector from the trusted device {self.trusted}")
         return devices.index(self.trusted)

@@ -11,9 +11,13 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._copies import first_copies
 from comlad.aggregation._distances import distance_order
-from comlad.aggregation._protocol import ColumnTransform, Context
+from comlad.aggregation._protocol import (
+    ColumnTransform,
+    Context,
+    checked_count,
+    unmet,
+)
 from comlad.aggregation._rows import Matrix
-from comlad.config import require
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +30,8 @@ class NearestNeighborMixing:
 
     uses_weights: ClassVar[bool] = True
 
-    def check(self, n: int, f: int) -> None:
-        require(0 <= f < n, "f", f, f"nearest-neighbour mixing needs 0 ≤ f < n, and n is {n}")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= f < n else unmet(self, "n > f", n, f)
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
@@ -46,8 +50,7 @@ class NearestNeighborMixing:
     def _transform(
         self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
     ) -> ColumnTransform:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         count, distances = n - context.f, distance_order(vectors, context.weights)
         # A matrix product: gathering the neighbours would need n × (n − f) × Q numbers. For float32
         # vectors it is float32 too, and as accurate as they are.

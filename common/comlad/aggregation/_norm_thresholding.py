@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms
-from comlad.aggregation._protocol import Context
+from comlad.aggregation._protocol import Context, checked_count, unmet
 from comlad.config import require
 
 
@@ -48,14 +48,13 @@ class NormThresholding:
     def removed_count(self, n: int, f: int) -> int:
         return n - self.kept_count(n, f)
 
-    def check(self, n: int, f: int) -> None:
-        require(n >= 1, "n", n, "norm thresholding needs at least one vector")
-        right = f"norm thresholding needs 0 ≤ f < n, and n is {n}"
-        require(f >= 0 and self.kept_count(n, f) >= 1, "f", f, right)
+    def shortfall(self, n: int, f: int) -> str | None:
+        if n < 1:
+            return unmet(self, "n ≥ 1", n, f)
+        return None if f >= 0 and self.kept_count(n, f) >= 1 else unmet(self, "n > f", n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         count = self.kept_count(n, context.f)
         shortest = np.argsort(norms(vectors)[order], kind="stable")

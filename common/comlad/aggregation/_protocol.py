@@ -9,7 +9,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.aggregation._rows import Matrix
-from comlad.config import require
+from comlad.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,8 +69,11 @@ class Aggregator(Protocol):
     One that may remove fewer than f outliers has a method `removed_count(n, f)`, for a warning.
     """
 
-    def check(self, n: int, f: int) -> None:
-        """Raise ConfigError unless the rule works for n vectors, f of them Byzantine."""
+    def shortfall(self, n: int, f: int) -> str | None:
+        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough.
+
+        It is called in every round, so it must be fast and must not raise.
+        """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         """The aggregate, float64 of shape (Q,), of finite vectors, float32 or float64 of (n, Q).
@@ -83,8 +86,8 @@ class Aggregator(Protocol):
 class PreAggregator(Protocol):
     """A transformation of the vectors before the rule: a frozen dataclass, like a rule."""
 
-    def check(self, n: int, f: int) -> None:
-        """Raise ConfigError unless it works for n vectors, f of them Byzantine."""
+    def shortfall(self, n: int, f: int) -> str | None:
+        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         """The number of vectors it returns for n, and how many of them may be Byzantine.
@@ -182,6 +185,29 @@ class SparseAggregator(Protocol):
         """
 
 
-def require_honest_majority(rule: str, n: int, f: int) -> None:
-    """Raise ConfigError unless 0 ≤ 2f < n."""
-    require(0 <= 2 * f < n, "f", f, f"{rule} needs 0 ≤ 2f < n, and n is {n}")
+class NeedsHonestMajority:
+    """A base class for components that require n > 2f."""
+
+    __slots__ = ()
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= 2 * f < n else unmet(self, "n > 2f", n, f)
+
+
+def unmet(component: object, requirement: str, n: int, f: int) -> str:
+    """The `shortfall` of a component whose requirement on n and f does not hold."""
+    found = f"there are n = {n} vectors and f = {f} may be Byzantine"
+    return f"{type(component).__name__} requires {requirement}, but {found}"
+
+
+def require_enough(shortfall: str | None) -> None:
+    """Raise a shortfall, if there is one, as a ConfigError."""
+    if shortfall is not None:
+        raise ConfigError(shortfall, code="too-few-replies")
+
+
+def checked_count(component: Aggregator | PreAggregator, vectors: Sized, context: Context) -> int:
+    """Return `context.count(vectors)`, or raise ConfigError if the component requires more."""
+    n = context.count(vectors)
+    require_enough(component.shortfall(n, context.f))
+    return n

@@ -9,8 +9,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import weighted_sum
 from comlad.aggregation._distances import inner_products, rows_in_range
-from comlad.aggregation._protocol import Context, require_honest_majority
-from comlad.config import invalid
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 # The most subsets, and the most subsets times the square of their size: some seconds.
 _SUBSETS = 200_000
@@ -20,7 +19,7 @@ _BATCH = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class SMEA:
+class SMEA(NeedsHonestMajority):
     """The mean of the n − f vectors with the smallest covariance (Allouah et al., ICML 2023).
 
     Smallest maximum eigenvalue averaging, of "On the Privacy-Robustness-Utility Trilemma in
@@ -31,12 +30,11 @@ class SMEA:
     f ≤ 2 for 100.
     """
 
-    def check(self, n: int, f: int) -> None:
-        require_honest_majority("SMEA", n, f)
-        if not _feasible(n, f):
-            most = max(fewer for fewer in range(f) if _feasible(n, fewer))
-            right = f"{math.comb(n, f)} subsets of {n} vectors are too many; must be at most {most}"
-            raise invalid("f", f, right)
+    def shortfall(self, n: int, f: int) -> str | None:
+        if (reason := NeedsHonestMajority.shortfall(self, n, f)) or _feasible(n, f):
+            return reason
+        most = next(fewer for fewer in range(f) if not _feasible(n, fewer + 1))
+        return f"SMEA cannot search all subsets of {n} vectors with f = {f}; it requires f ≤ {most}"
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − 2f).
@@ -51,8 +49,7 @@ class SMEA:
         return 4 * f / (n - 2 * f) if n > 2 * f else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = len(vectors)
-        self.check(n, context.f)
+        n = checked_count(self, vectors, context)
         order = context.rng.permutation(n)
         gram = inner_products(vectors)[np.ix_(order, order)]
         # A subset with a vector that is out of range has no finite eigenvalue.

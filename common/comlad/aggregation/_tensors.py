@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import invalid
+from comlad.errors import ConfigError
 
 
 def to_array(name: str, values: Any) -> NDArray[np.floating]:
@@ -24,8 +24,8 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
         array = np.asarray(values)
         return array if array.dtype == np.float32 else np.asarray(array, np.float64)
     except (TypeError, ValueError) as error:
-        requirement = f"must be an array of numbers ({error})"
-        raise invalid(name, type(values).__name__, requirement) from error
+        message = f"{name} cannot be converted to an array of numbers: {error}"
+        raise ConfigError(message, key=name, code="wrong-type") from error
 
 
 def to_type_of(original: object, array: NDArray[Any]) -> Any:

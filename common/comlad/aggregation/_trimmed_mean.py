@@ -10,65 +10,73 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import by_columns
 from comlad.aggregation._columns import trimmed_rule
 from comlad.aggregation._copies import Weights
-from comlad.aggregation._protocol import ColumnRule, Context
+from comlad.aggregation._protocol import (
+    ColumnRule,
+    Context,
+    checked_count,
+    unmet,
+)
 from comlad.config import require
 
 
 @dataclass(frozen=True, slots=True)
-class TrimmedMean:
-    """The coordinate-wise trimmed mean (Yin et al., ICML 2018, Definition 2).
-
-    In every coordinate the b largest and the b smallest values are dropped and the rest
-    averaged. The robustness guarantee needs b ≥ f. The LAD paper's parameter 0.1 is taken as
-    the fraction dropped at each end, although f/N is larger there: with b = f and random
-    sparsification most values are zero, and only zeros would be left.
+class Trimming:
+    """A base class for aggregators that drop the b largest and b smallest values of a coordinate.
 
     Args:
-        trim: b: a whole number of values, or a fraction of the vectors; default: f.
+        trim: b, as an integer or as a fraction of the vectors (default: f).
     """
 
     trim: int | float | None = None
 
-    uses_weights: ClassVar[bool] = True
-
     def __post_init__(self) -> None:
         if isinstance(self.trim, float):
-            right = "must be less than 0.5: a fraction dropped at each end"
-            require(0 <= self.trim < 0.5, "trim", self.trim, right)
+            hint = "it is the fraction that is dropped at each end"
+            require(0 <= self.trim < 0.5, "trim", self.trim, "must be in [0, 0.5)", hint)
         elif self.trim is not None:
             require(self.trim >= 0, "trim", self.trim, "must be at least 0")
 
-    def trimmed_count(self, n: int, f: int) -> int:
-        """B for n vectors, f of them Byzantine."""
+    def removed_count(self, n: int, f: int) -> int:
+        """The number b of values that are dropped at each end."""
         if self.trim is None:
             return f
         if isinstance(self.trim, int):
             return self.trim
         return int(self.trim * n + 1e-9)  # 0.29 * 100 is 28.999999999999996
 
-    def removed_count(self, n: int, f: int) -> int:
-        return self.trimmed_count(n, f)
+    def shortfall(self, n: int, f: int) -> str | None:
+        if 0 <= 2 * (count := self.removed_count(n, f)) < n:
+            return None
+        if self.trim is None:
+            return unmet(self, "n > 2f", n, f)
+        return f"trim = {self.trim} drops {count} values at each end, which leaves none of {n}"
 
-    def check(self, n: int, f: int) -> None:
-        count = self.trimmed_count(n, f)
-        right = f"drops {count} at each end and leaves none of {n} vectors; must be less"
-        key, found = ("f", f) if self.trim is None else ("trim", self.trim)
-        require(0 <= 2 * count < n, key, found, right)
+
+@dataclass(frozen=True, slots=True)
+class TrimmedMean(Trimming):
+    """The coordinate-wise trimmed mean (Yin et al., ICML 2018, Definition 2).
+
+    In every coordinate, it drops the b largest and the b smallest values and averages the rest.
+    The robustness guarantee requires b ≥ f. We read the LAD paper's parameter 0.1 as the fraction
+    dropped at each end, although f/N is larger in that paper: with random sparsification most
+    values are zero, so b = f would leave only zeros.
+    """
+
+    uses_weights: ClassVar[bool] = True
 
     def kappa(self, n: int, f: int) -> float:
         """6ρ(1 + ρ) with ρ = f/(n − 2f) if b = f (Allouah et al., AISTATS 2023, Table 1)."""
-        if self.trimmed_count(n, f) != f or 2 * f >= n:
+        if self.removed_count(n, f) != f or 2 * f >= n:
             return math.inf
         share = f / (n - 2 * f)
         return 6 * share * (1 + share)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = context.count(vectors)
-        self.check(n, context.f)
-        return by_columns(trimmed_rule(self.trimmed_count(n, context.f), context.weights), vectors)
+        n = checked_count(self, vectors, context)
+        return by_columns(trimmed_rule(self.removed_count(n, context.f), context.weights), vectors)
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
-        return trimmed_rule(self.trimmed_count(n, f))
+        return trimmed_rule(self.removed_count(n, f))
 
     def aggregate_sparse(
         self,
@@ -78,7 +86,7 @@ class TrimmedMean:
         dimension: int,
         context: Context,
     ) -> NDArray[np.float64]:
-        count = self.trimmed_count(n, context.f)
+        count = self.removed_count(n, context.f)
         return trimmed_mean_of_sparse(indices, values, n, dimension, count, weights=context.weights)
 
 

@@ -14,12 +14,12 @@ import numpy as np
 from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._copies import Weights
 from comlad.aggregation._mean import Mean
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.errors import ConfigError
 
 SAMPLE_COUNT = "a whole number from 1 to 2^53"
 
-_REMEDY = "give the certified numbers as samples, or the largest share as cap"
+_REMEDY = "set `samples` to certified counts, or set `cap` to limit each weight"
 _NAMED = 10  # devices in warnings of one kind
 
 
@@ -88,33 +88,36 @@ class Weighting:
         require(sum(weights) < 2**63, "all samples", sum(weights), "must be fewer than 2^63")
         return np.array(weights, np.int64)
 
-    def check(self, aggregation: Aggregation, key: str) -> None:
-        """Raise ConfigError if half of the weight may be Byzantine; `key` names `tolerate`."""
+    def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
+        """The reason why these weights cannot be aggregated robustly; None if they can.
+
+        `key` is the name under which the user sets `tolerate`.
+        """
         total, byzantine, noun = self.total, self.byzantine(), self.noun
+        if total >= 2**63:
+            return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
         if 2 * byzantine < total or not (total and aggregation.uses_f):
-            return
+            return None
         count, n = int(self.tolerate), len(self.weights)
         largest = sorted(self.weights, key=self.weights.__getitem__, reverse=True)
         who = f"{noun} {largest[0]} has" if count == 1 else f"the {count} largest {noun}s have"
-        # Rounded up to whole per cent.
+        # Rounded up to a whole percentage.
         share = -(-100 * sum(self.weights[i] for i in largest[count : 2 * count]) // total) / 100
-        advice = f"{key} must be a share of the samples"
+        advice = f"set {key} to a fraction of the samples"
         if 0 < share < 0.5:
-            advice = f"{key} = {share} covers any {'other' if count == 1 else f'{count} others'}"
+            others = f"other {noun}" if count == 1 else f"{count} other {noun}s"
+            advice = f"set {key} = {share} to tolerate any {others}"
         if 2 * count < n:
-            advice += f"; without weights {count} of {n} may be Byzantine"
+            advice += f", or turn weights off to tolerate any {count} of the {n}"
         if self.is_unbounded:
-            advice += f"; if a number is false, {_REMEDY}"
+            advice += f". If a sample count may be false, {_REMEDY}"
         found = f"{who} {self._percent(byzantine)} of the samples"
-        raise invalid(key, count, f"{found}, and no weighted rule survives that: {advice}")
+        return f"{key} = {count} requires an honest majority of the samples, but {found}; {advice}"
 
-    def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
-        """The reason why half of the weight may be Byzantine; None if less may be."""
-        try:
-            self.check(aggregation, key)
-        except ConfigError as error:
-            return str(error)
-        return None
+    def check(self, aggregation: Aggregation, key: str) -> None:
+        """Raise ConfigError if there is a `shortfall`."""
+        if (reason := self.shortfall(aggregation, key)) is not None:
+            raise ConfigError(reason, key=key.removeprefix("[").replace("] ", "."))
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
         """The devices with more than F; if F plays no part, one with half of the weight."""

@@ -18,7 +18,6 @@ from comlad.aggregation import (
     tolerated_count,
 )
 from comlad.config import require
-from comlad.engine import largest_workable
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg._averages import Metrics, common_metrics, trimmed_averages
 from comlad.fedavg._model import GlobalModel, Trained
@@ -63,7 +62,8 @@ class RobustAveraging:
         require(quorum is None or quorum >= 1, "quorum", quorum, "must be at least 1")
         require(cap is None or 0 < cap <= 1, "cap", cap, "must be a share above 0, at most 1")
         for key, value in (("samples", certified), ("cap", cap)):
-            require(is_weighted or value is None, key, value, "must be left out without weights")
+            if value is not None and not is_weighted:
+                raise ConfigError(f"{key} requires sample weights", key=key, code="conflict")
         for client, count in (certified or {}).items():
             require(
                 is_sample_count(count), f"samples[{client!r}]", count, f"must be {SAMPLE_COUNT}"
@@ -115,19 +115,20 @@ class RobustAveraging:
             self._rejected.add(client)
 
     def next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]] | None:
-        """The next global model; None, after a warning with the reason, if it must not change."""
-        try:
-            return self._next_model(model)
-        except ConfigError as error:
-            self._warn(f"the model does not change: {error}")
-            return None
+        """The next global model; None, after a warning, if the model must stay unchanged."""
+        if (reason := self._shortfall()) is None:
+            try:
+                return self._next_model(model)
+            except ConfigError as error:  # the aggregator failed, or the result is not finite
+                reason = str(error)
+        self._warn(f"the model does not change: {reason}")
+        return None
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
         """The metrics that all honest clients report, of each client with its weight."""
-        try:
-            weights, f = self._weights()
-        except ConfigError:  # the weights overflow
+        if sum(self._weighting().weights[client] for client in self.accepted) >= 2**63:
             return []
+        weights, f = self._weights()
         reports = [self.accepted[client] for client in sorted(self.accepted)]
         return [(each, int(weights[i])) for i, each in common_metrics(reports, weights, f).items()]
 
@@ -139,23 +140,37 @@ class RobustAveraging:
         left_out = int(weights.sum()) - sum(kept)
         return trimmed_averages(reports, np.array(kept), max(f - left_out, 0))
 
-    def _next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]]:
-        clients, aggregation = sorted(self.accepted), self._aggregation
-        n, quorum = len(clients), self._quorum or len(self.asked) // 2 + 1
-        require(n >= quorum, "accepted replies", n, f"must be at least {quorum}")
+    def _shortfall(self) -> str | None:
+        """The reason why this round cannot be aggregated; None if it can."""
+        n, asked = len(self.accepted), len(self.asked)
+        if n < (quorum := self._quorum or asked // 2 + 1):
+            return f"{n} of {asked} replies were accepted, but the quorum is {quorum}"
+        if not self._is_weighted:
+            if self._f and not tolerated_count(self._f, asked):
+                return f"f = {self._f} rounds down to 0 of {asked} {self._noun}s; increase f"
+            return self._aggregation.shortfall(n, self._weights_and_f()[1])
+        weighting = self._weighting()
+        if (reason := weighting.shortfall(self._aggregation, "f")) is not None:
+            return reason
+        self._warn_once(weighting.warnings(self._aggregation))
+        weights, f = self._weights()
+        return self._aggregation.sample_shortfall(int(weights.sum()), f)
+
+    def _weights_and_f(self) -> tuple[NDArray[np.int64], int]:
+        """The weights of the accepted replies, and the f that the aggregator receives."""
         weights, f = self._weights()
         if self._is_weighted:
-            self._check_weights()
-        else:
-            count = len(self.asked)
-            right = f"is less than one of {count} {self._noun}s; must be more"
-            require(self._f == 0 or tolerated_count(self._f, count) > 0, "f", self._f, right)
-            # Clients that did not reply may be honest: they lower f only as far as the rule needs.
-            missing = count - n - len(self._rejected)
-            f = largest_workable(aggregation, n, f, max(f - missing, 0))
+            return weights, f
+        # Missing clients may be honest, so they lower f only as far as the aggregator requires.
+        missing = len(self.asked) - len(weights) - len(self._rejected)
+        return weights, self._aggregation.largest_f(len(weights), f, max(f - missing, 0))
+
+    def _next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]]:
+        clients, aggregation = sorted(self.accepted), self._aggregation
+        weights, f = self._weights_and_f()
         buffers = [self._trained[client].buffers for client in clients]
         first = self._trained[clients[0]].update
-        updates = np.empty((n, len(first)), first.dtype)
+        updates = np.empty((len(clients), len(first)), first.dtype)
         for row, client in zip(updates, clients, strict=True):  # np.stack would double the memory
             row[:] = self._trained.pop(client).update
         used = weights if self._is_weighted else None
@@ -180,11 +195,9 @@ class RobustAveraging:
             f = max(f - len(self._rejected - stated.keys()), 0)
         return Weighting.of(stated, f, self._certified, self._cap, noun=self._noun)
 
-    def _check_weights(self) -> None:
-        """Log new warnings; raises ConfigError if f clients have half of the weight."""
-        weighting = self._weighting()
-        weighting.check(self._aggregation, "f")
-        former, self._warnings = self._warnings, weighting.warnings(self._aggregation)
-        for warning in self._warnings:
+    def _warn_once(self, warnings: list[str]) -> None:
+        """Log the warnings that the previous round did not have."""
+        former, self._warnings = self._warnings, warnings
+        for warning in warnings:
             if warning not in former:
                 self._warn(warning)

@@ -95,9 +95,11 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
             for _ in range(2)
         )
         if (nodes := options.get("min_train_nodes")) is None:
-            options["min_train_nodes"] = max(self._fewest_nodes(), 2)
-        else:
-            self._check(nodes)
+            enough = (n for n in range(1, _MOST_NODES) if self._shortfall(n) is None)
+            nodes = next(enough, _MOST_NODES)
+            options["min_train_nodes"] = max(nodes, 2)
+        if (reason := self._shortfall(nodes)) is not None:
+            raise ConfigError(reason, key="f", code="too-few-replies")
         super().__init__(**options)
         self._own_metrics = {
             self._training: options.get("train_metrics_aggr_fn"),
@@ -198,25 +200,14 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def _warn(self, text: str) -> None:
         logger.warning("round %d: %s", self._round, text)
 
-    def _check(self, n: int) -> None:
-        """Raise ConfigError unless the rule protects a round of n nodes."""
+    def _shortfall(self, n: int) -> str | None:
+        """The reason why a round with n nodes is too small; None if it is large enough."""
         if self.weights is not None and self.f < 1:
-            return  # a share of the samples is no number of nodes
+            return None  # a fraction of the samples does not limit the number of nodes
         f = tolerated_count(self.f, n)
-        right = f"{n} nodes are too few"
-        require(2 * f < n and (f > 0 or self.f == 0), "f", self.f, right)
-        self.aggregation.check(n, f)
-
-    def _fewest_nodes(self) -> int:
-        """The fewest nodes that the rule works for."""
-        for n in range(1, _MOST_NODES):
-            try:
-                self._check(n)
-            except ConfigError:
-                continue
-            return n
-        self._check(_MOST_NODES)
-        return _MOST_NODES
+        if 2 * f >= n or (f == 0 and self.f > 0):
+            return f"{n} nodes are too few for f = {self.f}; increase min_train_nodes"
+        return self.aggregation.shortfall(n, f)
 
 
 def _only(records: Mapping[str, Record], kind: str) -> Record:

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from rule_samples import RULES, apply, random_vectors
 from samples import context, fresh_rng, name_of
@@ -23,7 +24,6 @@ from comlad.aggregation import (
     TrimmedMean,
     aggregate,
 )
-from comlad.errors import ConfigError
 
 NNM = NearestNeighborMixing()
 
@@ -75,34 +75,29 @@ class TestAggregate:
         assert aggregate(vectors, "mean", f=2).tolist() == [2]
 
     @pytest.mark.parametrize(
-        ("vectors", "rule", "f", "message"),
+        ("vectors", "rule", "f", "code", "key"),
         [
-            (np.ones((12, 3)), "trimmed-mean", 7, "f = 7: drops 7 at each end"),
-            (np.ones((12, 3)), Median(), 6, "f = 6: the median needs 0 ≤ 2f < n, and n is 12"),
-            (np.ones((12, 3)), "median", -1, "f = -1: must be a whole number from 0 up"),
-            (np.ones((12, 3)), "median", 1.5, "f = 1.5: must be a whole number from 0 up"),
-            (np.ones((0, 3)), "mean", 0, "n = 0: the mean needs at least one vector"),
-            (np.ones(3), "mean", 0, "shape of vectors = (3,): must have the shape (n, Q)"),
-            ([[1, 2], [3]], "mean", 0, "vectors = 'list': must be an array of numbers"),
-            ([[1], [math.nan]], "mean", 0, "vectors that are not finite = 1: must be at most f"),
-            (np.ones((12, 3)), "krun", 1, "unknown aggregator 'krun': did you mean"),
-            (np.ones((12, 3)), {"kind": "krum", "trim": 1}, 1, "(kind 'krum') unknown key"),
-            (
-                *(np.ones((12, 3)), {"kind": "krum", "befor": []}, 1),
-                "(kind 'krum') unknown key 'befor': did you mean 'before'?",
-            ),
+            (np.ones((12, 3)), "trimmed-mean", 7, "too-few-replies", ""),
+            (np.ones((12, 3)), Median(), 6, "too-few-replies", ""),
+            (np.ones((12, 3)), "median", -1, "invalid-value", "f"),
+            (np.ones((12, 3)), "median", 1.5, "invalid-value", "f"),
+            (np.ones((0, 3)), "mean", 0, "too-few-replies", ""),
+            (np.ones(3), "mean", 0, "invalid-value", "vectors.shape"),
+            ([[1, 2], [3]], "mean", 0, "wrong-type", "vectors"),
+            ([[1], [math.nan]], "mean", 0, "not-finite", "vectors"),
+            (np.ones((12, 3)), "krun", 1, "unknown-name", "kind"),
+            (np.ones((12, 3)), {"kind": "krum", "trim": 1}, 1, "unknown-name", "trim"),
+            (np.ones((12, 3)), {"kind": "krum", "befor": []}, 1, "unknown-name", "befor"),
         ],
     )
     def test_refuses_what_a_run_refuses(
-        self, vectors: Any, rule: Any, f: Any, message: str
+        self, vectors: Any, rule: Any, f: Any, code: Any, key: str
     ) -> None:
-        with pytest.raises(ConfigError) as caught:
+        with raises(code, key):
             aggregate(vectors, rule, f)
 
-        assert str(caught.value).startswith(message)
-
     def test_refuses_a_previous_aggregate_of_another_shape(self) -> None:
-        with pytest.raises(ConfigError, match=r"^shape of previous = \(2,\): must be \(5,\)"):
+        with raises("invalid-value", "previous.shape"):
             aggregate(random_vectors(), "centered-clipping", f=2, previous=[0, 0])
 
 
@@ -112,7 +107,7 @@ def test_refuses_an_aggregate_of_another_shape() -> None:
         def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
             return np.ones(len(vectors))
 
-    with pytest.raises(ValueError, match=r"returned shape \(12,\): must be \(3,\)$"):
+    with pytest.raises(ValueError, match=r"\(12,\).*\(3,\)"):
         aggregate(np.ones((12, 3)), Wrong(), f=1)
 
 
@@ -127,16 +122,40 @@ def test_applies_each_pre_aggregation_to_the_result_of_the_one_before() -> None:
 
 
 @pytest.mark.parametrize(
-    ("chain", "n", "f", "key"),
+    ("chain", "n", "f", "named"),
     [
         (Aggregation(TrimmedMean(2), (NNM,)), 4, 1, "trim = 2"),
-        (Aggregation(TrimmedMean(1), (NNM,)), 4, 4, "f = 4"),
+        (Aggregation(TrimmedMean(1), (NNM,)), 4, 4, "NearestNeighborMixing"),
         (Aggregation(Mean()), 0, 0, "n = 0"),
     ],
 )
-def test_refuses_what_any_part_refuses(chain: Aggregation, n: int, f: int, key: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{key}: "):
+def test_reports_the_shortfall_of_any_component(
+    chain: Aggregation, n: int, f: int, named: str
+) -> None:
+    assert named in (chain.shortfall(n, f) or "")
+    with raises("too-few-replies"):
         chain.check(n, f)
+
+
+@pytest.mark.parametrize(("n", "f"), [(9, 3), (5, 2), (2, 1)])
+def test_finds_the_largest_f_that_the_vectors_support(n: int, f: int) -> None:
+    assert Aggregation(Median()).largest_f(n, most=3, least=1) == f
+
+
+def test_reports_a_trusted_device_whose_vector_is_not_finite() -> None:
+    monna = Aggregation.of({"kind": "monna", "trusted": 1})
+    devices = Context(1, fresh_rng(), (0, 1, 2))
+
+    assert monna.shortfall_of(np.array([[0.0], [1], [np.nan]]), devices) is None
+    assert monna.shortfall_of(np.array([[0.0], [np.nan], [1]]), devices) is not None
+
+
+@pytest.mark.parametrize("base", [object, Median])
+def test_refuses_an_aggregator_that_defines_check_in_place_of_shortfall(base: type) -> None:
+    custom = type("Custom", (base,), {"check": lambda self, n, f: None})
+
+    with raises("renamed"):
+        aggregate(np.ones((3, 2)), custom(), f=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +164,7 @@ class Recorder:
 
     contexts: list[Context] = field(default_factory=list)
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> None:
         pass
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:

@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import context, fresh_rng
 
 from comlad.aggregation import Aggregation, Bucketing, TrimmedMean
-from comlad.errors import ConfigError
 
 
 @pytest.mark.parametrize(("n", "size"), [(6, 2), (7, 2), (7, 3), (5, 5), (5, 9), (100, 4)])
@@ -53,12 +53,11 @@ def test_counts_a_bucket_for_each_byzantine_vector(
 
 @pytest.mark.parametrize(("size", "n", "f"), [(2, 8, 2), (3, 12, 2), (2, 0, 0), (5, 5, 1)])
 def test_refuses_if_half_of_the_buckets_may_be_byzantine(size: int, n: int, f: int) -> None:
-    with pytest.raises(ConfigError, match=rf"^size = {size}: \d of \d buckets"):
-        Bucketing(size).check(n, f)
+    assert f"size = {size}" in (Bucketing(size).shortfall(n, f) or "")
 
 
 def test_refuses_empty_buckets() -> None:
-    with pytest.raises(ConfigError, match=r"^size = 0: must be at least 1$"):
+    with raises("invalid-value", "size"):
         Bucketing(0)
 
 

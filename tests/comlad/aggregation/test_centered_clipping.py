@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import CenteredClipping, Context
-from comlad.errors import ConfigError
 
 
 def clip_by_loops(
@@ -83,9 +83,9 @@ def test_does_not_change_the_previous_aggregate() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
-    [({"radius": 0.0}, r"^radius = 0\.0: "), ({"iterations": 0}, r"^iterations = 0: ")],
+    ("parameters", "key"),
+    [({"radius": 0.0}, "radius"), ({"iterations": 0}, "iterations")],
 )
-def test_refuses_impossible_parameters(parameters: dict[str, float], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses_impossible_parameters(parameters: dict[str, float], key: str) -> None:
+    with raises("invalid-value", key):
         CenteredClipping(**parameters)  # type: ignore[arg-type]

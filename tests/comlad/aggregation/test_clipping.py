@@ -2,11 +2,11 @@ import math
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import AdaptiveRobustClipping, Aggregation, Clipping, Mean, Median
-from comlad.errors import ConfigError
 
 ARC = AdaptiveRobustClipping()
 
@@ -40,7 +40,7 @@ class TestClipping:
 
     @pytest.mark.parametrize("limit", [0.0, -1.0, float("inf"), float("nan")])
     def test_refuses_a_limit_that_is_not_positive_and_finite(self, limit: float) -> None:
-        with pytest.raises(ConfigError, match=r"^limit = .*: must be above 0 and finite, or"):
+        with raises("invalid-value", "limit"):
             Clipping(limit)
 
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from rule_samples import RULES, WEIGHTED, apply, random_vectors
 from samples import fresh_rng, name_of
 
 from comlad.aggregation import AGGREGATORS, Aggregation, Context, Median, aggregate
 from comlad.aggregation._blocks import WIDE
-from comlad.errors import ConfigError
 
 MEDIAN_NORM = {"kind": "mean", "before": [{"kind": "clipping", "limit": "median"}]}
 OF_COPIES = [table for table in WEIGHTED if table != MEDIAN_NORM]  # whose median counts devices
@@ -122,19 +122,36 @@ class First(Median):
 @pytest.mark.parametrize(
     ("rule", "way_out"),
     [
-        ("krum", 'use neighbors = "n-f-1"'),
         ("bulyan", "use multi-krum"),
         ("mda", "exact = false"),
         ("smea", "use caf"),
-        ({"kind": "phocas", "trim": 2}, "give a share"),
-        ({"kind": "multi-krum", "neighbors": "n-f-1", "select": 3}, "leave it out"),
+        ({"kind": "phocas", "trim": 2}, "fraction"),
+        ({"kind": "multi-krum", "neighbors": "n-f-1", "select": 3}, "select"),
         ({"kind": "median", "before": [{"kind": "bucketing"}]}, "use nnm"),
         (First(), "uses_weights = True"),
     ],
 )
 def test_a_rule_without_a_weighted_version_names_the_way_out(rule: Any, way_out: str) -> None:
-    with pytest.raises(ConfigError, match=f"cannot weight by samples: .*{way_out}"):
+    with raises("conflict") as caught:
         weighted(rule, random_vectors(), range(1, 12), 5)
+
+    assert way_out in str(caught.value)
+
+
+@pytest.mark.parametrize("kind", ["krum", "multi-krum"])
+def test_krum_counts_copies_if_equally_weighted_vectors_are_too_few(kind: str) -> None:
+    case = np.array([[0.0], [1], [5]]), [10, 10, 10], 10
+
+    assert Aggregation.of(kind).sample_shortfall(30, 10) is None
+    assert 0 <= weighted(kind, *case)[0] <= 1
+
+
+def test_weighted_krum_uses_the_configured_number_of_neighbors() -> None:
+    case = np.array([[0.0], [1], [3], [10]]), [1, 1, 1, 2], 1
+
+    for neighbors, chosen in (("n-f-2", 1), ("n-f-1", 3)):
+        table = {"kind": "krum", "neighbors": neighbors}
+        assert weighted(table, *case) == on_copies(table, *case) == [chosen]
 
 
 def test_all_other_rules_are_tested() -> None:

@@ -1,5 +1,6 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import fresh_rng
 
 from comlad.aggregation import Rows
@@ -10,7 +11,6 @@ from comlad.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.errors import ConfigError
 
 
 @pytest.mark.parametrize(("n", "dimension"), [(1, 1), (2, 5), (7, 20_000), (100, 6_000)])
@@ -59,7 +59,7 @@ def test_keeps_huge_rows_that_are_equal() -> None:
 def test_refuses_vectors_half_of_which_overflow() -> None:
     vectors = fresh_rng().normal(0, 1, (4, 3)) * np.array([[1], [1e200], [1], [1e200]])
 
-    with pytest.raises(ConfigError, match="the squared norms of half of the vectors"):
+    with raises("not-finite"):
         rows_in_range(inner_products(vectors))
 
 

@@ -4,46 +4,46 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.testing import assert_allclose  # for long vectors; approx compares in a Python loop
 from rule_samples import PREAGGREGATIONS, RULES, apply, random_vectors
 from samples import context, fresh_rng, name_of
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Aggregation, Context
 from comlad.config import with_assignments
-from comlad.errors import ConfigError
 
-# n and f for which a rule does not work, and what the error begins with.
-IMPOSSIBLE: list[tuple[dict[str, Any], int, int, str]] = [
-    ({"kind": "mean"}, 0, 0, "n = 0: "),
-    ({"kind": "mean-of-senders"}, 0, 0, "n = 0: "),
-    ({"kind": "trimmed-mean"}, 4, 2, "f = 2: drops 2 at each end and leaves none of 4"),
-    ({"kind": "trimmed-mean", "trim": 3}, 6, 0, "trim = 3: drops 3 at each end"),
-    ({"kind": "trimmed-mean", "trim": 0.25}, 0, 0, "trim = 0.25: "),
-    ({"kind": "median"}, 4, 2, "f = 2: the median needs 0 ≤ 2f < n, and n is 4"),
-    ({"kind": "meamed"}, 4, 2, "f = 2: the mean around the median needs"),
-    ({"kind": "phocas"}, 4, 2, "f = 2: drops 2 at each end and leaves none of 4"),
-    ({"kind": "geometric-median"}, 4, 2, "f = 2: the geometric median needs"),
-    ({"kind": "krum"}, 6, 2, "f = 2: Krum with n − f − 2 neighbors needs 0 ≤ 2f < n − 2"),
-    ({"kind": "krum", "neighbors": "n-f-1"}, 4, 2, "f = 2: Krum needs 0 ≤ 2f < n, and n is 4"),
-    ({"kind": "multi-krum"}, 6, 2, "f = 2: Multi-Krum with n − f − 2 neighbors needs"),
-    ({"kind": "bulyan"}, 10, 2, "f = 2: Bulyan needs 0 ≤ 4f ≤ n − 3, and n is 10"),
-    ({"kind": "mda"}, 4, 2, "f = 2: MDA needs"),
-    ({"kind": "mda"}, 200, 51, "f = 51: exact MDA needs f ≤ 50"),
-    ({"kind": "smea"}, 4, 2, "f = 2: SMEA needs"),
-    ({"kind": "smea"}, 100, 20, "f = 20: 535983370403809682970 subsets of 100 vectors are too"),
-    ({"kind": "monna", "trusted": 0}, 4, 2, "f = 2: MoNNA needs"),
-    ({"kind": "faba"}, 4, 2, "f = 2: FABA needs"),
-    ({"kind": "caf"}, 4, 2, "f = 2: CAF needs"),
-    ({"kind": "caf"}, 4, -1, "f = -1: CAF needs"),
-    ({"kind": "centered-clipping"}, 4, 2, "f = 2: centered clipping needs"),
-    ({"kind": "maximum-correntropy"}, 4, 2, "f = 2: maximum correntropy needs"),
-    ({"kind": "norm-thresholding"}, 3, 3, "f = 3: norm thresholding needs 0 ≤ f < n, and n is 3"),
-    ({"kind": "norm-thresholding", "beta": 0.2}, 0, 0, "n = 0: "),
-    ({"kind": "bucketing"}, 8, 2, "size = 2: 2 of 4 buckets may contain one of 2 Byzantine"),
-    ({"kind": "clipping", "limit": 1.0}, 0, 0, "n = 0: "),
-    ({"kind": "arc"}, 4, 2, "f = 2: adaptive robust clipping needs"),
-    ({"kind": "nnm"}, 3, 3, "f = 3: nearest-neighbour mixing needs 0 ≤ f < n, and n is 3"),
-    ({"kind": "nnm"}, 3, -1, "f = -1: "),
+# Values of n and f that a component does not support.
+IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
+    ({"kind": "mean"}, 0, 0),
+    ({"kind": "mean-of-senders"}, 0, 0),
+    ({"kind": "trimmed-mean"}, 4, 2),
+    ({"kind": "trimmed-mean", "trim": 3}, 6, 0),
+    ({"kind": "trimmed-mean", "trim": 0.25}, 0, 0),
+    ({"kind": "median"}, 4, 2),
+    ({"kind": "meamed"}, 4, 2),
+    ({"kind": "phocas"}, 4, 2),
+    ({"kind": "geometric-median"}, 4, 2),
+    ({"kind": "krum"}, 6, 2),
+    ({"kind": "krum", "neighbors": "n-f-1"}, 4, 2),
+    ({"kind": "multi-krum"}, 6, 2),
+    ({"kind": "bulyan"}, 10, 2),
+    ({"kind": "mda"}, 4, 2),
+    ({"kind": "mda"}, 200, 51),
+    ({"kind": "smea"}, 4, 2),
+    ({"kind": "smea"}, 100, 20),
+    ({"kind": "monna", "trusted": 0}, 4, 2),
+    ({"kind": "faba"}, 4, 2),
+    ({"kind": "caf"}, 4, 2),
+    ({"kind": "caf"}, 4, -1),
+    ({"kind": "centered-clipping"}, 4, 2),
+    ({"kind": "maximum-correntropy"}, 4, 2),
+    ({"kind": "norm-thresholding"}, 3, 3),
+    ({"kind": "norm-thresholding", "beta": 0.2}, 0, 0),
+    ({"kind": "bucketing"}, 8, 2),
+    ({"kind": "clipping", "limit": 1.0}, 0, 0),
+    ({"kind": "arc"}, 4, 2),
+    ({"kind": "nnm"}, 3, 3),
+    ({"kind": "nnm"}, 3, -1),
 ]
 
 # Rules that compare each vector with several others.
@@ -60,15 +60,15 @@ def test_has_a_sample_of_every_kind() -> None:
     }
 
 
-@pytest.mark.parametrize(("table", "n", "f", "message"), IMPOSSIBLE)
-def test_refuses_impossible_n_and_f(table: dict[str, Any], n: int, f: int, message: str) -> None:
+@pytest.mark.parametrize(("table", "n", "f"), IMPOSSIBLE)
+def test_refuses_impossible_n_and_f(table: dict[str, Any], n: int, f: int) -> None:
     family = AGGREGATORS if table["kind"] in AGGREGATORS.builtin else PREAGGREGATORS
-    rule = family.read(table)
+    component = family.read(table)
 
-    for call in (lambda: rule.check(n, f), lambda: rule(np.ones((n, 3)), context(f))):
-        with pytest.raises(ConfigError) as caught:
-            call()
-        assert str(caught.value).startswith(message)
+    with raises("too-few-replies") as caught:
+        component(np.ones((n, 3)), context(f))
+
+    assert str(caught.value) == component.shortfall(n, f)
 
 
 @pytest.mark.parametrize("table", RULES, ids=name_of)

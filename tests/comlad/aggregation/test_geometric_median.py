@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import GeometricMedian
-from comlad.errors import ConfigError
 
 
 def weiszfeld_by_loops(
@@ -116,20 +116,20 @@ def test_ignores_vectors_whose_squared_norm_overflows(far: float) -> None:
 def test_refuses_vectors_most_of_which_overflow() -> None:
     vectors = 1e200 * fresh_rng().normal(0, 1, (5, 2))
 
-    with pytest.raises(ConfigError, match="the squared norms of half of the vectors"):
+    with raises("not-finite"):
         GeometricMedian(smoothing=1.0)(vectors, context(1))
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"iterations": 0}, r"^iterations = 0: "),
-        ({"smoothing": 0.0}, r"^smoothing = 0\.0: must be a positive number$"),
-        ({"smoothing": np.inf}, r"^smoothing = inf: must be a positive number$"),
+        ({"iterations": 0}, "iterations"),
+        ({"smoothing": 0.0}, "smoothing"),
+        ({"smoothing": np.inf}, "smoothing"),
     ],
 )
-def test_refuses_impossible_parameters(parameters: dict[str, float], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses_impossible_parameters(parameters: dict[str, float], key: str) -> None:
+    with raises("invalid-value", key):
         GeometricMedian(**parameters)  # type: ignore[arg-type]
 
 

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
 from comlad.aggregation import Context, Krum, MultiKrum
-from comlad.errors import ConfigError
 
 
 def ranking_by_loops(vectors: NDArray[np.float64], count: int) -> list[int]:
@@ -87,14 +87,13 @@ def test_averages_all_vectors_if_there_are_fewer_than_selected() -> None:
     vectors = fresh_rng().normal(0, 1, (6, 4))
     rule = MultiKrum(select=7)
 
-    rule.check(6, 1)
-
+    assert rule.shortfall(6, 1) is None
     assert rule(vectors, context(1)) == pytest.approx(vectors.mean(axis=0), rel=1e-12)
     assert rule.kappa(6, 1) == np.inf
 
 
 def test_refuses_to_select_none() -> None:
-    with pytest.raises(ConfigError, match=r"^select = 0: must be at least 1"):
+    with raises("invalid-value", "select"):
         MultiKrum(select=0)
 
 

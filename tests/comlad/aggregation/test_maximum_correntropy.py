@@ -2,11 +2,11 @@ import math
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import MaximumCorrentropy
-from comlad.errors import ConfigError
 
 
 def fixed_point_by_loops(
@@ -95,13 +95,13 @@ def test_ignores_huge_byzantine_vectors(far: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"bandwidth": 0.0}, r"^bandwidth = 0\.0: must be a positive number$"),
-        ({"bandwidth": math.inf}, r"^bandwidth = inf: must be a positive number$"),
-        ({"iterations": 0}, r"^iterations = 0: "),
+        ({"bandwidth": 0.0}, "bandwidth"),
+        ({"bandwidth": math.inf}, "bandwidth"),
+        ({"iterations": 0}, "iterations"),
     ],
 )
-def test_refuses_impossible_parameters(parameters: dict[str, float], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses_impossible_parameters(parameters: dict[str, float], key: str) -> None:
+    with raises("invalid-value", key):
         MaximumCorrentropy(**parameters)  # type: ignore[arg-type]

@@ -123,7 +123,7 @@ def test_is_within_a_factor_of_two_if_not_exact(dimension: int) -> None:
 
 
 def test_has_no_limit_of_f_if_not_exact() -> None:
-    MDA(exact=False).check(1000, 499)
+    assert MDA(exact=False).shortfall(1000, 499) is None
 
 
 def test_has_the_lesser_of_two_proven_kappas() -> None:

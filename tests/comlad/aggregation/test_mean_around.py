@@ -5,11 +5,11 @@ from statistics import median
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import MeanAroundMedian, Median, Phocas, TrimmedMean
-from comlad.errors import ConfigError
 
 SIZES = pytest.mark.parametrize(("n", "f"), [(1, 0), (5, 2), (10, 4), (40, 13), (40, 19)])
 
@@ -91,7 +91,7 @@ class TestPhocas:
 
     @pytest.mark.parametrize("trim", [-1, 0.5])
     def test_refuses_an_impossible_trim(self, trim: float) -> None:
-        with pytest.raises(ConfigError, match=r"^trim = "):
+        with raises("invalid-value", "trim"):
             Phocas(trim)
 
     def test_has_a_kappa_if_it_trims_f_values(self) -> None:

@@ -1,5 +1,6 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import InOrder, fresh_rng
 
 from comlad.aggregation import (
@@ -9,7 +10,6 @@ from comlad.aggregation import (
     MoNNA,
     NearestNeighborMixing,
 )
-from comlad.errors import ConfigError
 
 
 def context_of(f: int, *devices: int, seed: int = 0) -> Context:
@@ -51,19 +51,19 @@ def test_is_not_moved_by_huge_byzantine_vectors() -> None:
 
 
 def test_refuses_a_round_without_the_trusted_device() -> None:
-    with pytest.raises(ConfigError, match=r"^trusted = 4: that device sent no vector"):
+    with raises("too-few-replies"):
         MoNNA(4)(np.zeros((3, 2)), context_of(1, 0, 1, 2))
 
 
 def test_refuses_a_round_where_the_trusted_vector_is_not_finite() -> None:
-    with pytest.raises(ConfigError, match=r"^trusted = 1: that device sent no vector"):
+    with raises("too-few-replies"):
         Aggregation(MoNNA(1))(np.array([[0.0], [np.nan], [1]]), context_of(1, 0, 1, 2))
 
 
 def test_refuses_merged_vectors() -> None:
     buckets = Aggregation(MoNNA(1), (PREAGGREGATORS.read({"kind": "bucketing", "size": 2}),))
 
-    with pytest.raises(ConfigError, match=r"^trusted = 1: MoNNA needs that device's own vector"):
+    with raises("conflict", "trusted"):
         buckets(np.zeros((10, 2)), context_of(1, *range(10)))
 
 
@@ -76,7 +76,7 @@ def test_works_after_nearest_neighbour_mixing() -> None:
 
 
 def test_refuses_a_negative_device_id() -> None:
-    with pytest.raises(ConfigError, match=r"^trusted = -1: must be the id of a device"):
+    with raises("invalid-value", "trusted"):
         MoNNA(-1)
 
 

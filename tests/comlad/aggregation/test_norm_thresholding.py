@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import InOrder, context, fresh_rng
 
 from comlad.aggregation import Context, NormThresholding
-from comlad.errors import ConfigError
 
 
 @pytest.mark.parametrize(
@@ -60,5 +60,5 @@ def test_drops_vectors_whose_squared_norm_overflows(far: float) -> None:
 
 @pytest.mark.parametrize("beta", [-0.1, 1.0, float("nan")])
 def test_refuses_an_impossible_fraction(beta: float) -> None:
-    with pytest.raises(ConfigError, match=r"^beta = .*: must be at least 0 and less than 1"):
+    with raises("invalid-value", "beta"):
         NormThresholding(beta)

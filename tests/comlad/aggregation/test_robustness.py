@@ -20,7 +20,6 @@ from comlad.aggregation import (
     Phocas,
     TrimmedMean,
 )
-from comlad.errors import ConfigError
 
 # Rules without any robustness.
 UNDEFENDED = {"mean", "mean-of-senders"}
@@ -29,18 +28,14 @@ MOST_MOVED = 50.0
 
 
 def works_for(rule: Aggregation, n: int, f: int) -> bool:
-    try:
-        rule.check(n, f)
-    except ConfigError:
-        return False
-    return True
+    return rule.shortfall(n, f) is None
 
 
 def claims_robustness(table: dict[str, Any], n: int, f: int) -> bool:
     """Whether f of n vectors, however far away, should not move the rule far."""
     rule = AGGREGATORS.read(table)
     if isinstance(rule, TrimmedMean | Phocas):
-        return TrimmedMean(rule.trim).trimmed_count(n, f) >= f
+        return TrimmedMean(rule.trim).removed_count(n, f) >= f
     if isinstance(rule, NormThresholding):
         return rule.kept_count(n, f) <= n - f
     if isinstance(rule, MultiKrum) and (rule.select or 0) > n - f:

@@ -7,7 +7,6 @@ from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
 from comlad.aggregation import SMEA, Context
-from comlad.errors import ConfigError
 
 
 def smea_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
@@ -88,11 +87,10 @@ def test_decomposes_few_subsets_if_byzantine_vectors_stand_out(
 
 @pytest.mark.parametrize(("n", "most"), [(20, 9), (50, 3), (100, 2), (1000, 0)])
 def test_names_the_largest_possible_f(n: int, most: int) -> None:
-    SMEA().check(n, most)
+    assert SMEA().shortfall(n, most) is None
 
     if 2 * (most + 1) < n:
-        with pytest.raises(ConfigError, match=rf"too many; must be at most {most}$"):
-            SMEA().check(n, most + 1)
+        assert f"f ≤ {most}" in (SMEA().shortfall(n, most + 1) or "")
 
 
 def test_has_a_kappa() -> None:

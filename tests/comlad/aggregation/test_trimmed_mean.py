@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
 from comlad.aggregation import TrimmedMean
-from comlad.errors import ConfigError
 
 
 def trimmed_mean_by_loops(vectors: NDArray[np.float64], trim: int) -> list[float]:
@@ -63,12 +63,12 @@ def test_does_not_overflow_at_the_largest_floats(dimension: int) -> None:
     ],
 )
 def test_drops_this_many_values(trim: float | None, n: int, f: int, count: int) -> None:
-    assert TrimmedMean(trim).trimmed_count(n, f) == count
+    assert TrimmedMean(trim).removed_count(n, f) == count
 
 
 @pytest.mark.parametrize("trim", [-1, -0.1, 0.5, 1.0, float("nan"), float("inf")])
 def test_refuses_an_impossible_trim(trim: float) -> None:
-    with pytest.raises(ConfigError, match=r"^trim = .*: must be (less than 0\.5|at least 0)"):
+    with raises("invalid-value", "trim"):
         TrimmedMean(trim)
 
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.aggregation import Aggregation, Weighting, aggregate
-from comlad.errors import ConfigError
 
 SITES = dict(enumerate([188, 60, 35, 25, 16, 11, 4, 2]))
 TRIMMED = Aggregation.of("trimmed-mean")
@@ -30,13 +30,11 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_rule_uses_f() -> None:
     weighting = Weighting.of(SITES, 1, SITES)
 
     weighting.check(CLIPPED, "tolerate")
-    with pytest.raises(ConfigError) as caught:
-        weighting.check(TRIMMED, "tolerate")
+    with raises("invalid-value", "devices.tolerate") as caught:
+        weighting.check(TRIMMED, "[devices] tolerate")
 
-    assert str(caught.value) == (
-        "tolerate = 1: device 0 has 55.1 % of the samples, and no weighted rule survives that: "
-        "tolerate = 0.18 covers any other; without weights 1 of 8 may be Byzantine"
-    )
+    assert str(caught.value) == weighting.shortfall(TRIMMED, "[devices] tolerate")
+    assert all(fact in str(caught.value) for fact in ("device 0", "55.1 %", "tolerate = 0.18"))
 
 
 def test_names_the_devices_that_the_rule_must_trust() -> None:
@@ -45,10 +43,7 @@ def test_names_the_devices_that_the_rule_must_trust() -> None:
     assert weighting.unprotected(TRIMMED) == [0, 1, 2]
     assert weighting.unprotected(CLIPPED) == [0]
     assert weighting.warnings(Aggregation.of("mean")) == []
-    assert weighting.warnings(TRIMMED)[1] == (
-        "device 1 has 17.6 % of the samples, more than the 9.97 % that may be Byzantine: "
-        "the rule gives no protection from it"
-    )
+    assert re.search(r"device 1 .*17\.6 %.*9\.97 %", weighting.warnings(TRIMMED)[1])
 
 
 def test_a_share_as_trim_takes_the_place_of_f() -> None:
@@ -59,16 +54,18 @@ def test_a_share_as_trim_takes_the_place_of_f() -> None:
 
 
 def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
-    weighting, remedy = Weighting.of(SITES | {7: 10**9}, 1), "give the certified numbers as samples"
+    weighting, remedy = Weighting.of(SITES | {7: 10**9}, 1), "`samples`"
 
     assert remedy in weighting.warnings(CLIPPED)[0]
     assert Weighting.of(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
-    with pytest.raises(ConfigError, match=f"device 7 has 100 % .*{remedy}"):
-        weighting.check(TRIMMED, "tolerate")
+    assert re.search(f"device 7 .*{remedy}", weighting.shortfall(TRIMMED, "tolerate") or "")
 
 
 def test_refuses_weights_whose_sum_overflows() -> None:
-    with pytest.raises(ConfigError, match=r"must be fewer than 2\^63"):
+    assert "2^63" in (
+        Weighting.of(dict.fromkeys(range(1024), 2**53), 0).shortfall(TRIMMED, "f") or ""
+    )
+    with raises("invalid-value"):
         aggregate(np.ones((1024, 1)), "median", 0, weights=[2**53] * 1024)
 
 
@@ -76,9 +73,8 @@ def test_takes_the_lesser_of_the_stated_and_the_certified_number() -> None:
     weighting = Weighting.of({0: 9, 1: 5000}, 1, certified={0: 10, 1: 11, 2: 12})
 
     assert weighting.weights == {0: 9, 1: 11, 2: 12}
-    assert weighting.warnings(TRIMMED) == [
-        "device 1 states 5,000 samples: only the certified 11 count"
-    ]
+    (warning,) = weighting.warnings(TRIMMED)
+    assert re.search(r"device 1 .*5,000 .* 11", warning)
 
 
 @pytest.mark.parametrize(("stated", "limit"), [(2, 65), (500, 113), (2**53, 113)])
@@ -92,19 +88,19 @@ def test_with_a_cap_no_stated_number_exceeds_f(stated: int, limit: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("f", "weights", "message"),
+    ("f", "weights", "code", "key"),
     [
-        (0.2, [5, 5], "shape of weights = (2,): must be (3,)"),
-        (0.2, [0.5, 0.3, 0.2], "weights[0] = 0.5: must be a whole number from 1 to 2^53"),
-        (0.2, [5, 0, 5], "weights[1] = 0: must be"),
-        (0.2, [5, 5, 2**53 + 1], "weights[2] = 9007199254740993: must be"),
-        (0.2, [5, np.nan, 5], "weights[1] = nan: must be"),
-        (0.5, [5, 5, 6], "f = 0.5: must be a whole number from 0 up, or a share below 0.5"),
-        (1, [5, 10, 5], "f = 1: vector 1 has 50 % of the samples"),
-        (0.2, [5, 10, 5], "the weight of vectors that are not finite = 5: must be at most F = 4"),
-        (0.2, None, "f = 0.2: is less than one of 3 vectors"),
+        (0.2, [5, 5], "invalid-value", "weights.shape"),
+        (0.2, [0.5, 0.3, 0.2], "invalid-value", "weights"),
+        (0.2, [5, 0, 5], "invalid-value", "weights"),
+        (0.2, [5, 5, 2**53 + 1], "invalid-value", "weights"),
+        (0.2, [5, np.nan, 5], "invalid-value", "weights"),
+        (0.5, [5, 5, 6], "invalid-value", "f"),
+        (1, [5, 10, 5], "invalid-value", "f"),
+        (0.2, [5, 10, 5], "not-finite", "vectors"),
+        (0.2, None, "invalid-value", "f"),
     ],
 )
-def test_aggregate_refuses(f: float, weights: Any, message: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(message)):
+def test_aggregate_refuses(f: float, weights: Any, code: Any, key: str) -> None:
+    with raises(code, key):
         aggregate([[1.0], [2.0], [np.inf]], "trimmed-mean", f, weights=weights)

@@ -3,11 +3,11 @@ import math
 import numpy as np
 import pytest
 from attack_samples import view_of
+from expected_errors import raises
 from samples import fresh_rng
 
 from comlad.attacks import ALittleIsEnough
 from comlad.attacks._alie import largest_z
-from comlad.errors import ConfigError
 
 
 @pytest.mark.parametrize(
@@ -54,5 +54,5 @@ def test_z_follows_from_the_number_of_byzantine_devices() -> None:
 
 @pytest.mark.parametrize(("n", "f"), [(2, 0), (2, 1), (10, 6), (11, 6)])
 def test_a_byzantine_majority_is_refused(n: int, f: int) -> None:
-    with pytest.raises(ConfigError, match=rf"^f = {f}: must be at most half of {n} devices"):
+    with raises("invalid-value", "f"):
         ALittleIsEnough(f=f).check(n)

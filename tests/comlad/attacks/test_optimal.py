@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from attack_samples import view_of
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
@@ -22,7 +23,7 @@ class RecordingMean:
 
     calls: list[tuple[Vector, Context]] = field(default_factory=list, hash=False)
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> None:
         pass
 
     def __call__(self, vectors: Vector, context: Context) -> Vector:
@@ -173,7 +174,7 @@ class TestBoth:
             attacks(TrimmedMean(4), 2)[which].check(7)
 
     def test_a_byzantine_half_is_refused(self, which: int) -> None:
-        with pytest.raises(ConfigError, match=r"^f = 4: must be less than half of 7 devices$"):
+        with raises("invalid-value", "f"):
             attacks(Mean(), 4)[which].check(7)
 
     @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.coding import Cyclic, possible_subsets
-from comlad.errors import ConfigError
 from comlad.problems import LinearRegression, SoftmaxRegression
 
 
@@ -113,7 +113,7 @@ def test_load_1_sends_the_gradient() -> None:
 
 @pytest.mark.parametrize("load", [0, -3])
 def test_rejects_a_load_below_1(load: int) -> None:
-    with pytest.raises(ConfigError, match=f"^load = {load}: must be at least 1$"):
+    with raises("invalid-value", "load"):
         Cyclic(load)
 
 

@@ -3,13 +3,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from draco_trials import ALL, ATTACKS, CODES, N, Trial, framing, relative_error
+from expected_errors import raises
 from numpy.random import Generator
 from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.coding import DecodingResult, DracoCyclic, ReceivedVectors
 from comlad.coding._reed_solomon import reed_solomon_code
-from comlad.errors import ConfigError
 
 FLIP = ATTACKS["sign-flip"]
 CODE = CODES[0]
@@ -266,7 +266,7 @@ class TestTolerance:
 
     @pytest.mark.parametrize("tolerance", [0.0, 1e-16, 0.1])
     def test_rejects_values_outside_its_range(self, tolerance: float) -> None:
-        with pytest.raises(ConfigError, match=f"^tolerance = {tolerance}: must be from 1e-15, "):
+        with raises("invalid-value", "tolerance"):
             DracoCyclic(41, tolerance=tolerance)
 
 
@@ -303,5 +303,5 @@ def test_does_not_modify_the_received_vectors() -> None:
 
 @pytest.mark.parametrize("load", [-1, 0, 2])
 def test_rejects_a_load_that_corrects_no_device(load: int) -> None:
-    with pytest.raises(ConfigError, match=f"^load = {load}: must be at least 3, which corrects"):
+    with raises("invalid-value", "load"):
         DracoCyclic(load)

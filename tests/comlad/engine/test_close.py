@@ -85,7 +85,7 @@ class RecordingMean:
 
     calls: list[tuple[int, int]] = field(default_factory=list)
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> None:
         self.calls.append((n, f))
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:

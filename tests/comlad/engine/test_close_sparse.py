@@ -89,7 +89,7 @@ class MeanAroundPrevious:
 
     uses_previous = True
 
-    def check(self, n: int, f: int) -> None:
+    def shortfall(self, n: int, f: int) -> None:
         pass
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:

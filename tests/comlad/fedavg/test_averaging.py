@@ -48,7 +48,7 @@ def test_if_all_agree_that_is_the_result() -> None:
 
 
 def test_buffers_do_not_decide_distances_and_get_the_weighted_median() -> None:
-    averaging, _ = weighted({"kind": "krum", "neighbors": "n-f-1"}, 0.2)
+    averaging, _ = weighted("krum", 0.2)
     # By the variances, the Byzantine reply would be the central one.
     replies = [arrays(2, 10, 1), arrays(2, 20, 2), arrays(-3, 55, 3), arrays(2, 90, 4)]
 
@@ -71,7 +71,7 @@ def test_a_missing_client_does_not_lower_f() -> None:
     run(averaging, [70, 20, 10], [arrays(2, 1)] * 3)
 
     assert run(averaging, [70, 20, 10], [None, arrays(-9, 1), arrays(2, 1)]) == []
-    assert "does not change: 20 of the 30 samples of these vectors may be Byzantine" in log[-1]
+    assert "20 of the 30 samples" in log[-1]
 
 
 def test_the_first_number_of_a_client_stays() -> None:

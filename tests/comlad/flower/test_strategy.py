@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from rule_tables import RULES, WEIGHTED
 
 from comlad.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
-from comlad.errors import ConfigError
 
 NOT_TESTED = "NOT TESTED: the Flower strategy. make flower-test installs Flower and tests it"
 flwr_app = pytest.importorskip("flwr.app", reason=NOT_TESTED)
@@ -146,7 +146,7 @@ def test_too_few_replies_leave_the_model_as_it_is(
 
     assert train(strategy, 5, lambda node: reply(1.0) if node < 3 else None)[0] == update
 
-    text = "the model does not change: accepted replies = 2: must be at least 3"
+    text = "the quorum is 3"
     assert any(text in line for line in caplog.messages) == (update is None)
 
 
@@ -214,25 +214,25 @@ def test_waits_for_as_many_nodes_as_the_rule_needs(
     aggregator: str, f: int | float, nodes: int
 ) -> None:
     assert RobustStrategy(aggregator, f).min_train_nodes == nodes
-    with pytest.raises(ConfigError, match=f"f = {f}: "):
+    with raises("too-few-replies", "f"):
         RobustStrategy(aggregator, f, min_train_nodes=nodes - 1)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "code", "key"),
     [
-        ({"f": 0.5}, "f = 0.5: must be a whole number from 0 up, or a share below 0.5"),
-        ({"f": -1}, "f = -1: must be"),
-        ({"f": 1, "weights": "size"}, "weights = 'size': must be \"samples\" or None"),
-        ({"f": 1, "cap": 0.3}, "cap = 0.3: must be left out without weights"),
-        ({"f": 1, "buffers": ["4"]}, "must be a regular expression"),
-        ({"f": 1, "weights": "samples", "aggregator": "krum"}, 'use neighbors = "n-f-1"'),
-        ({"f": 1, "quorum": 0}, "quorum = 0: must be at least 1"),
-        ({"f": 1, "aggregator": "krumm"}, "did you mean 'krum'"),
+        ({"f": 0.5}, "invalid-value", "f"),
+        ({"f": -1}, "invalid-value", "f"),
+        ({"f": 1, "weights": "size"}, "invalid-value", "weights"),
+        ({"f": 1, "cap": 0.3}, "conflict", "cap"),
+        ({"f": 1, "buffers": ["4"]}, "invalid-value", "buffers"),
+        ({"f": 1, "weights": "samples", "aggregator": "bulyan"}, "conflict", ""),
+        ({"f": 1, "quorum": 0}, "invalid-value", "quorum"),
+        ({"f": 1, "aggregator": "krumm"}, "unknown-name", "kind"),
     ],
 )
-def test_says_what_is_wrong(arguments: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(message)):
+def test_says_what_is_wrong(arguments: dict[str, Any], code: Any, key: str) -> None:
+    with raises(code, key):
         RobustStrategy(**{"aggregator": "median", **arguments})
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.errors import ConfigError
 from comlad.steps import Adam, Sgd, Step, StepState
 
 ROUNDS, DIMENSION, RATE = 50, 5, 0.1
@@ -114,13 +114,13 @@ def test_adam_agrees_with_pytorch(keys: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "key"),
     [
-        ({"beta1": 1.0}, "beta1 = 1.0: must be from 0 up and below 1"),
-        ({"epsilon": 0.0}, "epsilon = 0.0: must be a positive number"),
-        ({"weight_decay": -0.1}, "weight_decay = -0.1: must be from 0 up"),
+        ({"beta1": 1.0}, "beta1"),
+        ({"epsilon": 0.0}, "epsilon"),
+        ({"weight_decay": -0.1}, "weight_decay"),
     ],
 )
-def test_adam_refuses_an_impossible_parameter(keys: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{message}$"):
+def test_adam_refuses_an_impossible_parameter(keys: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         Adam(0.1, **keys)

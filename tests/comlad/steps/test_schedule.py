@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad.steps import Sgd
 
 
@@ -35,19 +35,19 @@ def test_ends_the_cosine_with_the_run() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "key"),
     [
-        ({"learning_rate": 0.0}, "learning_rate = 0.0: must be a positive number"),
-        ({"learning_rate": float("nan")}, "learning_rate = nan: must be a positive number"),
-        ({"learning_rate": float("inf")}, "learning_rate = inf: must be a positive number"),
-        ({"decay": -0.1}, "decay = -0.1: must be a number from 0 up"),
-        ({"decay": float("nan")}, "decay = nan: must be a number from 0 up"),
-        ({"milestones": (5, 0)}, r"milestones = \[5, 0\]: must be rounds from 1 up"),
-        ({"factor": 0.0}, "factor = 0.0: must be a positive number"),
-        ({"cosine": 0}, "cosine = 0: must be true, false or a number of rounds from 1 up"),
-        ({"warmup": -1}, "warmup = -1: must be a number of rounds from 0 up"),
+        ({"learning_rate": 0.0}, "learning_rate"),
+        ({"learning_rate": float("nan")}, "learning_rate"),
+        ({"learning_rate": float("inf")}, "learning_rate"),
+        ({"decay": -0.1}, "decay"),
+        ({"decay": float("nan")}, "decay"),
+        ({"milestones": (5, 0)}, "milestones"),
+        ({"factor": 0.0}, "factor"),
+        ({"cosine": 0}, "cosine"),
+        ({"warmup": -1}, "warmup"),
     ],
 )
-def test_refuses_an_impossible_schedule(keys: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{message}$"):
+def test_refuses_an_impossible_schedule(keys: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         Sgd(**{"learning_rate": 0.1, **keys})

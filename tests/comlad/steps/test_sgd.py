@@ -2,8 +2,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad.steps import Sgd, StepState
 
 
@@ -26,13 +26,13 @@ def test_adds_up_a_momentum() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "key"),
     [
-        ({"momentum": 1.0}, "momentum = 1.0: must be from 0 up and below 1"),
-        ({"nesterov": True}, "nesterov = True: must be false without a momentum"),
-        ({"weight_decay": -0.1}, "weight_decay = -0.1: must be from 0 up"),
+        ({"momentum": 1.0}, "momentum"),
+        ({"nesterov": True}, "nesterov"),
+        ({"weight_decay": -0.1}, "weight_decay"),
     ],
 )
-def test_refuses_an_impossible_parameter(keys: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{message}$"):
+def test_refuses_an_impossible_parameter(keys: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         Sgd(0.1, **keys)

@@ -25,7 +25,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class FatalOnce:
-    def check(self, n, f):
+    def shortfall(self, n, f):
         pass
 
     def __call__(self, vectors, context):

@@ -7,15 +7,14 @@ from numpy.typing import NDArray
 
 from comlad.aggregation import Context
 from comlad.attacks import View
-from comlad.config import require
 
 
 @dataclass(frozen=True)
 class Median:
     """The coordinate-wise median."""
 
-    def check(self, n: int, f: int) -> None:
-        require(2 * f < n, "f", f, f"must be less than half of {n}")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n > 2 * f else f"the median requires more than {2 * f} vectors"
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         return np.median(vectors, axis=0)

@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Context
-from comlad.config import require
 from comlad.datasets import Data, SampleData, Samples, read_samples
 from comlad_lab.study import Claim, Comparison, Results
 
@@ -73,8 +72,8 @@ class Alone:
 
     device: int
 
-    def check(self, n: int, f: int) -> None:
-        require(0 <= self.device < n, "device", self.device, f"must be one of {n} devices")
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= self.device < n else f"device {self.device} is not among {n} devices"
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         vector: NDArray[np.float64] = vectors[self.device].astype(np.float64)
