@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from comlad_lab.study import Results, RunResult, Study, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._workers import Submit, compute
 
 __all__ = ["AXES", "EXPERIMENT", "GATE", "made_up", "result", "study_of", "thread", "written"]
@@ -91,13 +91,13 @@ def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:
     )
 
 
-def made_up(study: Study, outcome: Callable[..., RunResult]) -> Results:
+def made_up(study: Study, outcome: Callable[..., RunResult]) -> StudyResults:
     """Results of which `outcome` gives each by its labels and, at last, the seed."""
     runs = {}
     for variant in study.variants():
         labels = tuple(variant.labels.values())
         runs[labels] = [outcome(*labels, seed) for seed in study.seeds]
-    return Results(study, runs)
+    return StudyResults(study, runs)
 
 
 @contextmanager

@@ -1,7 +1,4 @@
-"""The common style of all figures.
-
-Needs matplotlib, which is part of the extra `lab`.
-"""
+"""The shared style of all figures. Requires matplotlib, from the `lab` extra."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -17,12 +14,12 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-__all__ = ["COLOURS", "LAYERS", "StyledFigure", "drawing", "label_ends"]
+__all__ = ["COLORS", "LAYERS", "StyledFigure", "drawing", "label_ends"]
 
-# Okabe and Ito's palette, safe for colour-blind readers, without colours too light for text.
-COLOURS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
+# The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
+COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
 
-# Label and colour of what each layer adds to the one before it.
+# The label and color of the bytes that each layer adds.
 LAYERS = {
     "payload": ("payload: values and indices", "#0072B2"),
     "message": ("message: protobuf fields", "#009E73"),
@@ -38,27 +35,27 @@ _STYLE: Any = {  # matplotlib's own type lists every key
     "axes.spines.right": False,
     "axes.spines.top": False,
     "figure.dpi": 200,
-    "font.family": "DejaVu Sans",  # part of matplotlib, so that figures look the same everywhere
+    "font.family": "DejaVu Sans",  # bundled with matplotlib, so figures look the same everywhere
     "font.size": 9.5,
     "grid.color": "#E8E8E8",
     "grid.linewidth": 0.8,
     "legend.frameon": False,
     "lines.linewidth": 1.3,
     "lines.solid_capstyle": "round",
-    "pdf.fonttype": 42,  # TrueType: publishers refuse the default, Type 3
+    "pdf.fonttype": 42,  # TrueType; publishers reject the default, Type 3
     "text.parse_math": False,  # names may contain "$"
     "xtick.color": "#555555",
     "ytick.color": "#555555",
     "xtick.minor.visible": False,
 }
 
-# Of a curve's label: characters per line, and height of a line.
+# The line width (in characters) and line height of a curve's label.
 _LABEL_WIDTH = 24
 _LINE_INCHES = 0.165
 
 
 class StyledFigure(Figure):
-    """A figure that is saved with all its labels, and shows itself in a notebook without pyplot."""
+    """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
 
     def savefig(self, fname: Any, **options: Any) -> None:
         with matplotlib.rc_context(_STYLE):
@@ -71,7 +68,7 @@ class StyledFigure(Figure):
 
 @contextmanager
 def drawing(path: Path | None, size: tuple[float, float]) -> Iterator[StyledFigure]:
-    """Yield a figure of `size` inches; then write it, if a .png or .pdf file is given."""
+    """Yield a figure of `size` inches, then save it if a .png or .pdf path is given."""
     with matplotlib.rc_context(_STYLE):
         figure = StyledFigure(figsize=size)
         FigureCanvasAgg(figure)
@@ -83,12 +80,11 @@ def drawing(path: Path | None, size: tuple[float, float]) -> Iterator[StyledFigu
 def label_ends(
     axes: Axes, ends: Sequence[tuple[float, str, str]], dashes: Sequence[Any] = ()
 ) -> None:
-    """Label curves right of the axes, near their ends but without overlaps.
+    """Label curves to the right of the axes, near their ends and without overlaps.
 
     Args:
-        axes: Linear or logarithmic.
-        ends: The last value, the label and the colour of each curve.
-        dashes: The line style of each curve, of which a sample is drawn before its label.
+        ends: The last value, the label and the color of each curve.
+        dashes: The line style of each curve; a sample is drawn before its label.
     """
     if not ends:
         return
@@ -101,7 +97,7 @@ def label_ends(
     )
     points = axes.transData.transform([(1.0, value) for value, _, _ in ends])
     heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
-    for (_, _, colour), text, y in zip(ends, texts, heights, strict=True):
+    for (_, _, color), text, y in zip(ends, texts, heights, strict=True):
         axes.annotate(
             text,
             (1, y),
@@ -109,13 +105,13 @@ def label_ends(
             xytext=(36 if dashes else 9, 0),
             textcoords="offset points",
             va="center",
-            color=colour,
+            color=color,
             fontweight="bold",
         )
     inch = axes.figure.dpi / extent.width
-    for (_, _, colour), dash, y in zip(ends, dashes, heights, strict=False):
+    for (_, _, color), dash, y in zip(ends, dashes, heights, strict=False):
         x = 1 + 0.1 * inch, 1 + 0.44 * inch
-        style = {"color": colour, "linestyle": dash, "clip_on": False}
+        style = {"color": color, "linestyle": dash, "clip_on": False}
         axes.add_line(Line2D(x, (y, y), transform=axes.transAxes, **style))
 
 

@@ -1,4 +1,4 @@
-"""The class histogram of the devices, which shows how heterogeneous their data is."""
+"""Histograms of each device's classes, which show how non-IID the data is."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, byzantine_devices
 
-if TYPE_CHECKING:  # matplotlib is part of the extra `lab`
+if TYPE_CHECKING:  # matplotlib is optional
     from comlad_lab.figures import StyledFigure
 
 __all__ = ["ClassCounts", "count_classes", "draw_histograms"]
@@ -21,13 +21,12 @@ _MOST_IN_LEGEND = 20
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ClassCounts:
-    """The training samples of each subset by class.
+    """The number of training samples per subset and class.
 
     Args:
-        counts: Shape (N, K).
-        classes: The K labels.
-        is_by_device: Whether device i has subset i, and no other, in every round.
-        byzantine: The subsets that only a Byzantine device has.
+        counts: Shape (subsets, classes).
+        is_by_device: True if device i trains on subset i alone in every round.
+        byzantine: The subsets that belong to Byzantine devices.
     """
 
     counts: NDArray[np.intp]
@@ -37,7 +36,7 @@ class ClassCounts:
 
 
 def count_classes(prepared: Prepared) -> ClassCounts | None:
-    """Count the training samples; None if they have no classes."""
+    """Count the training samples; None if the data has no class labels."""
     experiment, train = prepared.experiment, prepared.all_data.train
     if not {"labels", "sizes"} <= train.keys() or train["labels"].ndim != 1:
         return None
@@ -51,17 +50,13 @@ def count_classes(prepared: Prepared) -> ClassCounts | None:
     is_known = by_device and not experiment.devices.redraw
     byzantine = byzantine_devices(experiment.devices, experiment.seed) if is_known else ()
     names = prepared.data.encoding and prepared.data.encoding.classes
-    # Logistic regression has −1 for the first class.
+    # Logistic regression encodes the first class as −1.
     labels = tuple(names[max(code, 0)] if names else str(code) for code in map(int, classes))
     return ClassCounts(counts, labels, by_device, frozenset(byzantine))
 
 
 def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
-    """Draw a bar for each device, divided by class, in a panel for each title.
-
-    Raises:
-        ConfigError: The data of no panel has classes.
-    """
+    """Draw one bar per device, stacked by class, in one panel per title."""
     from matplotlib import colormaps
     from matplotlib.patches import Patch
     from matplotlib.ticker import MaxNLocator
@@ -69,10 +64,10 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
     from comlad_lab.figures import drawing
 
     if not (shown := {title: data for title, data in panels.items() if data is not None}):
-        raise ConfigError("class histogram: the data must have classes as labels")
+        raise ConfigError("a class histogram requires data with class labels", code="conflict")
     classes = dict.fromkeys(label for data in shown.values() for label in data.classes)
     palette = colormaps["tab10" if len(classes) <= 10 else "tab20"]
-    colours = {label: palette(index % palette.N) for index, label in enumerate(classes)}
+    colors = {label: palette(index % palette.N) for index, label in enumerate(classes)}
     with drawing(path, (6.5, 3.0 * len(shown))) as figure:
         figure.subplots_adjust(hspace=0.5)
         for number, (title, data) in enumerate(shown.items(), 1):
@@ -80,7 +75,7 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
             below = data.counts.cumsum(axis=1) - data.counts
             rows, columns = data.counts.nonzero()
             shades = [
-                (colours[data.classes[column]], 0.3 if row in data.byzantine else 1.0)
+                (colors[data.classes[column]], 0.3 if row in data.byzantine else 1.0)
                 for row, column in zip(rows, columns, strict=True)
             ]
             axes.bar(rows, data.counts[rows, columns], bottom=below[rows, columns], color=shades)
@@ -91,7 +86,7 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
             name = "device" if data.is_by_device else "subset (devices share or swap them)"
             axes.set_xlabel(f"{name} (pale: Byzantine)" if data.byzantine else name)
         if len(classes) <= _MOST_IN_LEGEND:
-            keys = [Patch(color=colour, label=label) for label, colour in colours.items()]
+            keys = [Patch(color=color, label=label) for label, color in colors.items()]
             figure.axes[0].legend(
                 handles=keys[::-1], title="class", loc="center left", bbox_to_anchor=(1, 0.5)
             )

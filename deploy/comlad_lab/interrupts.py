@@ -1,4 +1,4 @@
-"""Signals that end a run at a point where its results are complete."""
+"""Handle signals so that an interrupted run still writes complete results."""
 
 import asyncio
 import signal
@@ -16,26 +16,21 @@ T = TypeVar("T")
 
 @contextmanager
 def defer_interrupts() -> Iterator[Callable[[], None]]:
-    """Defer signals until the function that this yields is called; it raises KeyboardInterrupt.
+    """Defer signals: the yielded function raises KeyboardInterrupt if one has arrived.
 
-    A second signal raises KeyboardInterrupt at once. It is raised only once, so that further
-    signals do not stop an interrupted run from writing its results.
+    A second signal raises KeyboardInterrupt immediately. It is raised only once, so that further
+    signals cannot stop an interrupted run from writing its results.
     """
     received = raised = False
 
     def handle(number: int) -> None:
         nonlocal received
-        if received:
-            interrupt()
+        check()
         received = True
 
     def check() -> None:
-        if received:
-            interrupt()
-
-    def interrupt() -> None:
         nonlocal raised
-        if not raised:
+        if received and not raised:
             raised = True
             raise KeyboardInterrupt
 
@@ -44,15 +39,14 @@ def defer_interrupts() -> Iterator[Callable[[], None]]:
 
 
 def interrupt_on_signals() -> AbstractContextManager[None]:
-    """Raise KeyboardInterrupt on SIGTERM and SIGHUP, too, and not only on Ctrl-C."""
+    """Raise KeyboardInterrupt on SIGTERM and SIGHUP as well as on Ctrl-C."""
     return handle_signals(lambda number: signal.default_int_handler(number, None))
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine; the first signal cancels it, and a further Ctrl-C its cleaning up.
+    """Run a coroutine; the first signal cancels it and raises KeyboardInterrupt.
 
-    Raises:
-        KeyboardInterrupt: It was cancelled.
+    Another Ctrl-C also cancels its cleanup.
     """
     canceller: Future[Callable[[], object]] = Future()
 
@@ -63,22 +57,21 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
             if number == signal.SIGINT or not task.cancelling():
                 task.cancel()
 
-        canceller.set_result(lambda: task.get_loop().call_soon_threadsafe(cancel, signal.SIGINT))
+        call_soon = task.get_loop().call_soon_threadsafe
+        canceller.set_result(lambda: call_soon(cancel, signal.SIGINT))
         try:
-            with handle_signals(
-                lambda number: task.get_loop().call_soon_threadsafe(cancel, number)
-            ):
+            with handle_signals(lambda number: call_soon(cancel, number)):
                 return await task
         except asyncio.CancelledError as error:
             raise KeyboardInterrupt from error
 
     if not _has_loop():
         return asyncio.run(run())
-    with ThreadPoolExecutor(1) as thread:  # that of a notebook has an event loop already
+    with ThreadPoolExecutor(1) as thread:  # a notebook's main thread already runs an event loop
         try:
             return thread.submit(asyncio.run, run()).result()
         except KeyboardInterrupt:
-            with suppress(RuntimeError):  # it has just ended
+            with suppress(RuntimeError):  # the loop has just closed
                 canceller.result()()
             raise
 

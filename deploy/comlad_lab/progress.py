@@ -1,16 +1,16 @@
-"""Live progress in a notebook or, with rich, on a terminal; elsewhere in lines, or hidden."""
+"""Show the progress of a run in a notebook, on a terminal, or as plain lines."""
 
 import logging
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from html import escape
 from importlib.util import find_spec
 from threading import Event, Thread
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:  # rich is part of the extra `lab`
+if TYPE_CHECKING:  # rich is optional
     from rich.table import Table
 
 __all__ = ["is_notebook", "notebook_bar", "progress"]
@@ -23,43 +23,25 @@ _LINE_S = 30.0
 def progress(
     name: str, rounds: int, hidden: bool = False, is_slow: bool = False
 ) -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Show the progress of a run of `rounds` rounds; yields the observer of its events.
+    """Show the progress of a run; yields the callback for its events.
 
-    Args:
-        is_slow: Whether a line is printed twice a minute if there is no terminal.
+    Without a terminal, only a slow run prints progress: one line every 30 seconds.
     """
     if hidden:
         yield lambda event: None
         return
     line = _Line(name, rounds)
-    with _observing_evaluations(line), _shown(line, is_slow) as watch:
-        yield watch
+    with _observing_evaluations(line), ExitStack() as stack:
+        if is_notebook():
+            line.show = stack.enter_context(notebook_bar(rounds))
+        elif sys.stderr.isatty() and find_spec("rich"):
+            from rich.console import Console
+            from rich.live import Live
 
-
-@contextmanager
-def _shown(line: "_Line", is_slow: bool) -> Iterator[Callable[[dict[str, Any]], None]]:
-    if is_notebook():
-        with notebook_bar(line.rounds) as show:
-
-            def watch(event: dict[str, Any]) -> None:
-                line.watch(event)
-                show(line.done, str(line))
-
-            yield watch
-        return
-    if not sys.stderr.isatty() or find_spec("rich") is None:
-        with _printing(line) if is_slow else nullcontext():
-            yield line.watch
-        return
-    from rich.console import Console
-    from rich.live import Live
-
-    with Live(
-        console=Console(stderr=True),
-        get_renderable=line.table,
-        refresh_per_second=10,
-        transient=True,  # the caller prints the results
-    ):
+            console = Console(stderr=True)
+            stack.enter_context(Live(console=console, get_renderable=line.table, transient=True))
+        elif is_slow:
+            stack.enter_context(_printing(line))
         yield line.watch
 
 
@@ -79,7 +61,7 @@ def _printing(line: "_Line") -> Iterator[None]:
 
 @contextmanager
 def _observing_evaluations(line: "_Line") -> Iterator[None]:
-    """Put the progress that long evaluations in this process log into the line."""
+    """Redirect the progress messages of long evaluations into the line."""
 
     def take(record: logging.LogRecord) -> bool:
         line.evaluation = record.getMessage()
@@ -97,15 +79,14 @@ def _observing_evaluations(line: "_Line") -> Iterator[None]:
 
 
 def is_notebook() -> bool:
-    """Check that this process is the kernel of a notebook."""
     return "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel")
 
 
 @contextmanager
 def notebook_bar(total: int) -> Iterator[Callable[[int, str], None]]:
-    """Show a bar during the block; yields a function of the count so far and a text.
+    """Show a progress bar in a notebook; yields a function that takes the count and a text.
 
-    Plain HTML: the bars of rich and tqdm need ipywidgets in kernel and browser.
+    The bar is plain HTML, because those of rich and tqdm require ipywidgets.
     """
     from IPython.display import display
 
@@ -126,12 +107,13 @@ def notebook_bar(total: int) -> Iterator[Callable[[int, str], None]]:
 
 
 class _Line:
-    """The last event of a run, as a table of one line."""
+    """The current progress of a run, as text or as a one-row table."""
 
     def __init__(self, name: str, rounds: int) -> None:
         self._name, self.rounds = name, rounds
         self._started = time.monotonic()
         self.done, self.evaluation = 0, ""
+        self.show: Callable[[int, str], None] | None = None  # called after each round
         self._metrics = {"loss": "", "accuracy": ""}
 
     def watch(self, event: dict[str, Any]) -> None:
@@ -144,6 +126,8 @@ class _Line:
             if name in event:
                 value = event[name]
                 self._metrics[name] = "nan" if value is None else format(value, style)
+        if self.show is not None:
+            self.show(self.done, str(self))
 
     @property
     def seconds(self) -> str:

@@ -1,9 +1,8 @@
-"""`comlad split`: data of a server's as files of devices, to try data that stays on devices."""
+"""`comlad split`: split a dataset into one file per device, to simulate federated data."""
 
-import csv
 import re
 from collections.abc import Iterable, Mapping
-from io import BytesIO, StringIO
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +12,11 @@ from numpy.typing import NDArray
 from comlad.config import load_parts, read_fields, require, unknown, with_assignments
 from comlad.datasets import Arrays, SampleData, read_text
 from comlad.errors import ConfigError
-from comlad_deploy.files import write_bytes
+from comlad_lab.files import csv_text, write_file
 
 __all__ = ["split_data"]
 
-_MAX_CLASSES = 20  # whose numbers of samples are shown
+_MAX_CLASSES = 20  # with more classes, their sample counts are not printed
 _LIBSVM = re.compile(
     rb"\s*(#.*\s+)*[-+.\d]+( +qid:\d+)?\s+\d+:[-+.\deE]+(\s+\d+:|\s*$)", re.MULTILINE
 )
@@ -26,20 +25,13 @@ _LIBSVM = re.compile(
 def split_data(
     data: str, devices: int, assignments: Iterable[str], out: Path, overwrite: bool = False
 ) -> str:
-    """Write held-out samples and a subset for each device.
+    """Write a held-out file and one file per device, and return a summary line for each.
 
-    Sources with columns become .csv files, a text .txt files, others .npz files.
+    Tables become .csv files, text becomes .txt files, and other data becomes .npz files.
 
     Args:
-        data: The source, as in the key `data` of [problem].
-        assignments: `key=value` strings with other keys of it, such as `split`; by default each
-            class is divided in random proportions.
-
-    Returns:
-        A line for each file.
-
-    Raises:
-        ConfigError: The data cannot be read or split like this, or a file cannot be written.
+        data: The source, as in `[problem] data`.
+        assignments: `key=value` strings with further data keys of [problem], such as `split`.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if _is_text(Path(data)):
@@ -61,7 +53,9 @@ def split_data(
             written = content.getvalue()
         else:
             path = out / f"{name}.csv"
-            written = _table([*samples.columns, problem.label], arrays).encode()
+            rows = zip(arrays["features"].tolist(), _names(arrays["labels"]), strict=True)
+            table_rows = [[*samples.columns, problem.label], *([*x, label] for x, label in rows)]
+            written = csv_text(table_rows).encode()
         files[path] = written
         lines.append(f"{path}: {_describe(arrays['labels'])}")
     _write(files, overwrite)
@@ -71,16 +65,16 @@ def split_data(
 def _is_text(path: Path) -> bool:
     if path.suffix not in (".txt", ".md", ".rst") or not path.is_file():
         return False
-    with path.open("rb") as file:  # data sets for LIBSVM are often named .txt, too
+    with path.open("rb") as file:  # LIBSVM datasets often end in .txt too
         return not _LIBSVM.match(file.read(4096))
 
 
 def _split_text(
     data: str, devices: int, keys: Mapping[str, Any], out: Path, overwrite: bool
 ) -> str:
-    """Give each device a consecutive part of a text, and hold out the last lines of each part."""
+    """Give each device a contiguous chunk of the text, and hold out the end of each chunk."""
     for key in keys.keys() - {"held_out"}:
-        raise unknown("key for a text", key, ["held_out"])
+        raise unknown("key", key, ["held_out"])
     fraction = read_fields(SampleData, keys).held_out_fraction
     lines = "".join(read_text(data)).splitlines(keepends=True)
     requirement = f"must be at most half of the text's {len(lines)} lines"
@@ -101,26 +95,11 @@ def _write(files: Mapping[Path, bytes], overwrite: bool) -> None:
             message = f"{path} already exists; choose a different --out, or pass --overwrite"
             raise ConfigError(message, key="--out", code="exists")
     for path, contents in files.items():
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_bytes(path, contents, 0o644)
-        except OSError as error:
-            message = f"cannot write {path} ({error})"
-            raise ConfigError(message, key="--out", code="unwritable") from error
-
-
-def _table(header: list[str], arrays: Arrays) -> str:
-    """The samples as CSV, numbers with all their digits."""
-    text = StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(header)
-    for row, label in zip(arrays["features"].tolist(), _names(arrays["labels"]), strict=True):
-        writer.writerow([*row, label])
-    return text.getvalue()
+        write_file(path, contents)
 
 
 def _names(labels: NDArray[Any]) -> list[Any]:
-    """The labels, whole ones without a decimal point."""
+    """The labels, with whole numbers converted to int."""
     whole = labels.dtype.kind == "f" and not (labels % 1).any()
     names: list[Any] = (labels.astype(np.int64) if whole else labels).tolist()
     return names

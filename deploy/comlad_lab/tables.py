@@ -1,10 +1,10 @@
-"""Tables of text for terminals and for Markdown pages."""
+"""Text tables for terminals and Markdown."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-if TYPE_CHECKING:  # rich is part of the extra `lab`
+if TYPE_CHECKING:  # rich is optional
     import rich.console
 
 __all__ = ["Table"]
@@ -15,9 +15,8 @@ class Table:
     """Headings and rows of text.
 
     Args:
-        columns: Headings; their line breaks apply to terminals only.
-        text_columns: How many columns, from the left, are aligned to the left; the others
-            are numbers.
+        columns: The headings; line breaks in them apply to terminals only.
+        text_columns: The number of left-aligned columns; the remaining ones hold numbers.
     """
 
     columns: Sequence[str]
@@ -31,16 +30,16 @@ class Table:
         return "\n".join("| " + " | ".join(row) + " |" for row in (heads, rule, *rows))
 
     def print(self, console: "rich.console.Console") -> None:
-        """Print the table: two spaces between columns if there is room, else one.
-
-        Text is folded between words to fit. Numbers are never cut off: if they do not fit, the
-        terminal breaks the lines.
-        """
+        """Print the table, wrapping text between words to fit. Numbers are never truncated."""
         import rich.table
         from rich import box
         from rich.text import Text
 
-        limit, widths = console.width, self._widths()
+        limit = console.width
+        widths = [
+            max(len(line) for cell in column for line in cell.splitlines() or [""])
+            for column in zip(self.columns, *self.rows, strict=True)
+        ]
         gap = 2 if sum(widths) + 2 * len(widths) <= limit else 1
         self._fold(widths, limit - gap * len(widths))
         table = rich.table.Table(
@@ -54,20 +53,13 @@ class Table:
             justify: Literal["left", "right"] = "left" if index < self.text_columns else "right"
             table.add_column(column, justify=justify, vertical="bottom", width=width)
         for row in self.rows:
-            table.add_row(*map(Text, row))  # not str, which rich would read as markup
+            table.add_row(*map(Text, row))  # rich would parse a str as markup
         console.width = max(limit, sum(widths) + gap * len(widths))
         console.print(table)
         console.width = limit
 
-    def _widths(self) -> list[int]:
-        """The width of each column without folds."""
-        return [
-            max(len(line) for cell in column for line in cell.splitlines() or [""])
-            for column in zip(self.columns, *self.rows, strict=True)
-        ]
-
     def _fold(self, widths: list[int], limit: int) -> None:
-        """Make the widest columns of text narrower until all fit, or no word would."""
+        """Narrow the widest text columns until the table fits or a word would have to be split."""
         columns = list(zip(self.columns, *self.rows, strict=True))[: self.text_columns]
         longest = [max(map(len, " ".join(column).split()), default=0) for column in columns]
         while sum(widths) > limit:

@@ -1,4 +1,4 @@
-"""Numbers and run summaries as text."""
+"""Format numbers and run summaries as text."""
 
 import math
 from collections.abc import Mapping
@@ -33,16 +33,12 @@ def readable_bytes(count: float) -> str:
 
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
-    """The number of devices that take part in each round of a run."""
     devices = summary["experiment"]["devices"]
     return int(devices.get("per_round") or devices["count"])
 
 
 def with_error(mean: float, error: float) -> str:
-    """Format a mean up to the second digit of its error, such as "0.742 ± 0.022".
-
-    The error is left out if it is not finite.
-    """
+    """Format a mean to two significant digits of its error, such as "0.742 ± 0.022"."""
     if not math.isfinite(mean):
         return "not finite"
     if not math.isfinite(error):
@@ -75,12 +71,12 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
         return "\n".join(lines)
     lines.append(f"  results   {directory}")
     if (page := directory / "page.html").exists():
-        lines.append(f"  page      {page}")
+        lines.append(f"  dashboard {page}")
     return "\n".join(lines)
 
 
 def describe_outcome(summary: Mapping[str, Any]) -> str:
-    """Format the rounds, loss and accuracy of summary.json, and what kept it from training."""
+    """Format the rounds, metrics, incidents and warnings of summary.json."""
     transport = f", {summary['transport']}" if "transport" in summary else ""
     lines = [
         f"{summary['experiment']['name']}: {summary['rounds']} rounds in "
@@ -112,10 +108,14 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         lines += _describe_privacy(summary["privacy"])
     unlike = summary.get("unlike", {})
     for build in dict.fromkeys(unlike.values()):
-        ids = write_ids(sorted(int(device) for device in unlike if unlike[device] == build))
-        lines.append(f"  hosts     devices {ids} compute other last bits: {printable(build)}")
+        ids = sorted(int(device) for device in unlike if unlike[device] == build)
+        who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
+        differ = f"floating-point results differ from the server's ({printable(build)})"
+        lines.append(f"  hosts     {who}: {differ}")
     if lost := summary.get("lost_states"):
-        lines.append(f"  lost      the estimator state of {len(lost)} of the devices, at a restart")
+        lines.append(
+            f"  lost      {len(lost)} of the devices lost their estimator state in a restart"
+        )
     if "stopped" in summary:
         lines.append(f"  stopped   {summary['stopped']}")
     lines += [f"  warning   {warning}" for warning in summary.get("warnings", ())]
@@ -123,35 +123,37 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
 
 
 def _describe_privacy(privacy: Mapping[str, Any]) -> list[str]:
-    promise = "epsilon = {epsilon:g}, delta = {delta:g} for each record in {rounds} rounds"
+    promise = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
     details = [SIMULATED]
     if privacy["mode"] == "protected":
         limits = wrap(f"not covered: {'; '.join(privacy['not_covered'])}", 88)
         details = [f"against {privacy['against']}", *limits]
     if "planned" in privacy:
-        more = "at most, since rounds were sent again: planned were {epsilon:g} in {rounds} rounds"
+        more = (
+            "an upper bound, as rounds were resent; the plan was {epsilon:g} over {rounds} rounds"
+        )
         details.insert(0, more.format(**privacy["planned"]))
     return [f"  privacy   {promise.format(**privacy)}", *(f"{'':12}{line}" for line in details)]
 
 
 def _describe_audits(summary: Mapping[str, Any]) -> list[str]:
     audit = summary["audit"]
-    text = f"  audits    {audit['replies']:,} replies computed again"
+    text = f"  audits    {audit['replies']:,} updates recomputed"
     if audit["state_bytes"]:
-        text += f", for which devices sent {readable_bytes(audit['state_bytes'])} of their states"
+        text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
     if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
-        text += f"; {added} more rounds after a failed audit near the end"
+        text += f"; {added} extra rounds after a failed audit near the end"
     sentences = [f"            {printable(Finding(**each).sentence)}" for each in audit["caught"]]
-    return [text, *sentences] if sentences else [f"{text}; none was wrong"]
+    return [text, *sentences] if sentences else [f"{text}; all were correct"]
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:
-    """Format accuracy and recalls, or the errors of a regression, as lines."""
+    """Format classification or regression metrics, one per line."""
     lines = []
     if (accuracy := metrics.get("accuracy")) is not None:
         balanced = metrics.get("balanced_accuracy")
-        beside = "" if balanced is None else f", balanced {balanced:.4f}"
-        lines.append(f"  accuracy  {accuracy:.4f}{beside}")
+        more = "" if balanced is None else f", balanced {balanced:.4f}"
+        lines.append(f"  accuracy  {accuracy:.4f}{more}")
     if recall:
         lowest = sorted(recall, key=recall.__getitem__)[:_MAX_RECALLS]
         shown = ", ".join(f"{name}: {recall[name]:.2f}" for name in recall if name in lowest)
@@ -160,28 +162,26 @@ def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> 
     if metrics.get("r2") is not None:
         lines.append(f"  R²        {metrics['r2']:.4g}")
     if metrics.get("rmse") is not None:
-        lines.append(f"  error     {metrics['rmse']:.6g}, root mean square in the labels' unit")
-    for name, value in metrics.items():  # the perplexity, and metrics of one's own
+        lines.append(f"  RMSE      {metrics['rmse']:.6g}")
+    for name, value in metrics.items():  # perplexity and custom metrics
         if name not in ("accuracy", "balanced_accuracy", "r2", "rmse") and value is not None:
             lines.append(f"  {name:9} {value:.6g}")
     return lines
 
 
 def describe_layers(layers: Mapping[str, int]) -> str:
-    """Format the bytes of one direction."""
     return ", ".join(f"{layer} {readable_bytes(count)}" for layer, count in layers.items())
 
 
 def describe_faults(faults: Mapping[str, Any]) -> str:
-    """Format the `faults` of summary.json."""
     return (
         f"{faults['missing']} replies missing, {faults['rejected']} rejected, "
-        f"{faults['stray']} stray; {faults['strangers']} connections rejected"
+        f"{faults['stray']} unexpected; {faults['strangers']} connections rejected"
     )
 
 
 def _describe_overhead(overhead: Mapping[str, Any]) -> str:
-    """Split the difference between the message and tcp layers, and between tcp and link."""
+    """Break down the overhead between the message, TCP and link layers."""
     text = (
         f"{overhead['messages']} messages: gRPC {readable_bytes(overhead['grpc_prefix'])}, "
         f"HTTP/2 frames about {readable_bytes(overhead['http2_frames'])}, "

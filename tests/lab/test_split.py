@@ -53,13 +53,12 @@ def test_files_have_the_given_sizes(split: str, is_skewed: bool, tmp_path: Path)
     assert (np.unique(parts[0].labels, return_counts=True)[1].max() > 30) == is_skewed
 
 
-@pytest.mark.parametrize(
-    ("sizes", "message"),
-    [("[9]", "each of 2 subsets"), ("[9,0]", "from 1 up"), ("[99,22]", "at most the 120 training")],
-)
-def test_refuses_sizes_that_do_not_fit(sizes: str, message: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=message):
+@pytest.mark.parametrize("sizes", ["[9]", "[9,0]", "[99,22]"])
+def test_refuses_sizes_that_do_not_fit(sizes: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError) as caught:
         split_data("iris", 2, [f"sizes={sizes}"], tmp_path)
+
+    assert caught.value.key == "sizes"
 
 
 def test_says_what_each_file_has(tmp_path: Path) -> None:
@@ -96,20 +95,20 @@ def test_the_files_are_data_of_devices(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("devices", "assignments", "message"),
+    ("devices", "assignments", "key"),
     [
-        (0, [], "--devices = 0: must be at least 1"),
-        (2, ["splt=iid"], "unknown key 'splt': did you mean 'split'?"),
-        (2, ["split=owner"], "split = 'owner': must be another"),
+        (0, [], "--devices"),
+        (2, ["splt=iid"], "splt"),
+        (2, ["split=owner"], "split"),
     ],
 )
 def test_refuses_what_cannot_be_split(
-    devices: int, assignments: list[str], message: str, tmp_path: Path
+    devices: int, assignments: list[str], key: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         split_data("iris", devices, assignments, tmp_path)
 
-    assert str(caught.value).startswith(message)
+    assert caught.value.key == key
     assert not list(tmp_path.iterdir())
 
 

@@ -54,7 +54,7 @@ class FinishedRun:
     def figure(self, *metrics: str) -> "StyledFigure":
         """Draw metrics over the rounds (default: all); raises ConfigError for unknown ones."""
         require_packages("matplotlib")
-        from comlad_lab.figures import COLOURS, drawing
+        from comlad_lab.figures import COLORS, drawing
 
         names = metrics or [*self.metrics] or ["loss"]
         with drawing(None, (4.4 * len(names), 2.8)) as figure:
@@ -64,7 +64,7 @@ class FinishedRun:
                     raise unknown("metric", name, self.metrics)
                 points = np.array([(row["rounds"], row.get(name)) for row in self._rows], float)
                 axes = figure.add_subplot(1, len(names), number, xlabel="rounds", ylabel=name)
-                axes.plot(*points[np.isfinite(points[:, 1])].T, color=COLOURS[3])
+                axes.plot(*points[np.isfinite(points[:, 1])].T, color=COLORS[3])
         return figure
 
     def class_histogram(self) -> "StyledFigure":

@@ -1,4 +1,4 @@
-"""Studies: an experiment varied along named axes, over seeds, to tables, figures and claims."""
+"""Studies: sweep an experiment over named axes and seeds, and report tables, figures and claims."""
 
 from comlad_lab.study._claims import Claim, Comparison
 from comlad_lab.study._command import (
@@ -9,7 +9,7 @@ from comlad_lab.study._command import (
     tabulate_runs,
 )
 from comlad_lab.study._file import Study, read_study
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
@@ -19,11 +19,11 @@ __all__ = [
     "Claim",
     "Comparison",
     "Report",
-    "Results",
     "RunOptions",
     "RunResult",
     "Runner",
     "Study",
+    "StudyResults",
     "complete_study",
     "finish_study",
     "read_study",

@@ -1,7 +1,7 @@
-"""The cells of a table of results: means over seeds, their errors, and which are the best."""
+"""The cells of a results table: means over seeds, their errors, and the best of each column."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
@@ -9,27 +9,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, require
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import RunResult, measure
 
-# Of the paired t-test by which two cells differ.
+# Significance level of the paired t-test between two cells.
 _SIGNIFICANCE = 0.05
-# With fewer seeds the test cannot tell even accuracies of 0.5 and 0.8 apart.
+# With fewer seeds, the test cannot distinguish even accuracies of 0.5 and 0.8.
 TESTED_SEEDS = 5
 ACCURACIES = ("accuracy", "balanced_accuracy")
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """The values of one variant, or of the worst of several, or their mean.
+    """The result of one variant, or the worst or mean result of several variants.
 
     Args:
-        values: One for each seed; NaN where a run failed.
-        is_best: Whether its mean is the best of its column.
-        is_within_noise: Whether it is not the best, but a test finds no difference from the best.
-        worst: The label of the worst variant; empty if the cell has only one.
-        failure: Why a run failed; None if none did.
+        values: One value per seed; NaN if the run failed.
+        is_within_noise: True if the cell is not the best, but not significantly worse either.
+        worst: The label of the worst variant; empty if the cell covers only one.
     """
 
     values: NDArray[np.float64]
@@ -44,25 +42,20 @@ class Cell:
 
     @property
     def deviation(self) -> float:
-        """The standard deviation of the seeds; NaN with one seed."""
+        """The standard deviation over seeds; NaN for a single seed."""
         with np.errstate(over="ignore", invalid="ignore"):
             return float(self.values.std(ddof=1)) if len(self.values) > 1 else math.nan
 
     @property
     def error(self) -> float:
-        """The standard error of the mean; NaN with one seed."""
+        """The standard error of the mean; NaN for a single seed."""
         return self.deviation / math.sqrt(len(self.values))
 
 
 class Cells:
-    """The cells of a table.
+    """The cells of one `[table]` of a study."""
 
-    Args:
-        results: The results of the study.
-        options: What the table shows.
-    """
-
-    def __init__(self, results: Results, options: TableOptions) -> None:
+    def __init__(self, results: StudyResults, options: TableOptions) -> None:
         self.results, self.options = results, options
         values = options.value or results.default_metric
         self.values = [values] if isinstance(values, str) else list(values)
@@ -73,26 +66,31 @@ class Cells:
                 results.check_value("[table] value", value)
         if options.target is not None:
             known = not results.metrics or self.values[0] in results.metrics
-            require(known, "[table] value", self.values[0], "must be a metric if it has a target")
+            requirement = "must be a metric if target is set"
+            require(known, "[table] value", self.values[0], requirement, code="conflict")
         self.at: Axis = options.at or ("rounds" if options.target is None else "bytes")
-        # Where the runs are compared: the most rounds, bytes or seconds that all of them reach.
+        # Runs are compared at the last round, byte count or time that all of them reach.
         self.limit = min((run.axis(self.at)[-1] for run in results.finished), default=0.0)
         self.target = self._common() if options.target == "common" else options.target
         self.rows, self.across = self._axes()
         self.columns = self.values
         if self.across is not None:
             self.columns = list(results.study.axes[self.across])
-        self.table = self._table()
+        self.table = {
+            row: {column: self._cell(row, column) for column in self.columns}
+            for row in product(*(results.study.axes[axis] for axis in self.rows))
+        }
+        for column in self.columns:
+            self._mark_best(column)
 
     def _common(self) -> float:
-        """The best value that all runs reach, without those that do not improve."""
+        """The best value that all runs reach, ignoring runs that never improve."""
         values = [run.metrics[self.values[0]] for run in self.results.finished]
         if self._prefers_large(self.values[0]):
             return min((max(own) for own in values if max(own) > own[0]), default=math.nan)
         return max((min(own) for own in values if min(own) < own[0]), default=math.nan)
 
     def value_of(self, column: str) -> str:
-        """The value that a column shows."""
         return column if self.across is None else self.values[0]
 
     def error(self, cell: Cell) -> float:
@@ -100,17 +98,14 @@ class Cells:
         return cell.deviation if self.options.error == "standard deviation" else cell.error
 
     def is_bytes(self, column: str) -> bool:
-        """Check that a column shows bytes."""
         is_target = self.at == "bytes" and self.target is not None
         return is_target or self.value_of(column) == "uplink_bytes"
 
     def is_percent(self, value: str) -> bool:
-        """Check that a value is shown in percent."""
         is_fraction = len(self.values) == 1 or value in ACCURACIES
         return self.options.percent and is_fraction and self.target is None
 
     def largest_is_best(self, column: str) -> bool:
-        """Whether the largest number in a column is the best, as of an accuracy."""
         return self.target is None and self._prefers_large(self.value_of(column))
 
     def _prefers_large(self, value: str) -> bool:
@@ -119,7 +114,7 @@ class Cells:
         return value in (*ACCURACIES, "r2", "saving")
 
     def _axes(self) -> tuple[list[str], str | None]:
-        """The axes down the table, and the one across; None if the columns are values."""
+        """The row axes and the column axis; the latter is None if each column shows a value."""
         options = self.options
         axes = [a for a in self.results.study.axes if a not in (options.worst, options.mean)]
         across = options.columns
@@ -127,16 +122,6 @@ class Cells:
             others = [axis for axis in axes if axis != options.rows]
             across = others[0 if options.rows else 1]
         return [axis for axis in axes if axis != across], across
-
-    def _table(self) -> Mapping[tuple[str, ...], Mapping[str, Cell]]:
-        """The cells by the labels of their row and the label of their column."""
-        table = {
-            row: {column: self._cell(row, column) for column in self.columns}
-            for row in product(*(self.results.study.axes[axis] for axis in self.rows))
-        }
-        for column in self.columns:
-            self._mark_best(table, column)
-        return table
 
     def _cell(self, row: tuple[str, ...], column: str) -> Cell:
         labels = dict(zip(self.rows, row, strict=True))
@@ -153,8 +138,8 @@ class Cells:
             by_worst.setdefault(label, []).append(Cell(values, failure=failure))
         cells = [replace(_mean(own), worst=label) for label, own in by_worst.items()]
         sign = -1 if self.largest_is_best(column) else 1
-        # A variant that failed is the worst.
-        return max(cells, key=lambda cell: _infinite_if_nan(sign * cell.mean))
+        # A failed variant counts as the worst.
+        return max(cells, key=lambda cell: math.inf if math.isnan(cell.mean) else sign * cell.mean)
 
     def measure(self, run: RunResult, value: str) -> float:
         """A value of one run, as the table shows it; NaN if the run failed."""
@@ -171,10 +156,11 @@ class Cells:
             return float(run.values(value, 1 - options.last).mean())
         return run.value(value, self.at, self.limit)
 
-    def _mark_best(self, table: dict[tuple[str, ...], dict[str, Cell]], column: str) -> None:
+    def _mark_best(self, column: str) -> None:
+        table = self.table
         means = [row[column].mean for row in table.values()]
         finished = [row for row in table if math.isfinite(table[row][column].mean)]
-        if not finished or np.allclose(means, means[0], rtol=1e-9, atol=0):  # none is the best
+        if not finished or np.allclose(means, means[0], rtol=1e-9, atol=0):  # all are tied
             return
         choose = max if self.largest_is_best(column) else min
         best = table[choose(finished, key=lambda row: table[row][column].mean)][column]
@@ -186,22 +172,18 @@ class Cells:
                 table[row][column] = replace(cell, is_within_noise=True)
 
 
-def _infinite_if_nan(number: float) -> float:
-    return math.inf if math.isnan(number) else number
-
-
 def _mean(cells: Sequence[Cell]) -> Cell:
-    """The mean of cells, for each seed."""
+    """The mean of several cells, per seed."""
     failure = next((cell.failure for cell in cells if cell.failure), None)
     return Cell(np.mean([cell.values for cell in cells], axis=0), failure=failure)
 
 
 def differ(a: Cell, b: Cell) -> bool:
-    """Test that the means differ by more than noise: a paired t-test over the seeds."""
+    """Return True if a paired t-test over the seeds finds a significant difference."""
     differences = a.values - b.values
     scale = max(np.abs(a.values).max(), np.abs(b.values).max())
     if np.ptp(differences) <= 1e-9 * scale:  # there is no noise
         return not math.isclose(a.mean, b.mean)
-    from scipy.stats import ttest_1samp  # takes half a second
+    from scipy.stats import ttest_1samp  # the import takes half a second
 
     return bool(ttest_1samp(differences, 0).pvalue < _SIGNIFICANCE)

@@ -1,6 +1,6 @@
-"""Claims about the results of a study, judged in the mean over its seeds.
+"""Claims about the results of a study, evaluated on the mean over its seeds.
 
-The key `claims` of a study file names a Python file with a function `claims`:
+The `claims` key of a study file names a Python file that defines a function `claims`:
 
     from comlad_lab.study import Claim, Comparison
 
@@ -19,22 +19,21 @@ from numpy.typing import NDArray
 
 from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.text import with_error
 
-# Claims with more comparisons show only those that decide.
+# For a claim with more comparisons, only the decisive ones are shown.
 _MAX_SHOWN = 3
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Comparison:
-    """A quantity that must be below a limit.
+    """A quantity whose mean over the seeds must be below a limit.
 
     Args:
-        what: Names the quantity.
-        values: Its value for each seed.
-        limit: The limit.
-        reason: An explanation, shown if it is not below.
+        what: The name of the quantity.
+        values: One value per seed.
+        reason: An explanation to show if the comparison fails.
     """
 
     what: str
@@ -73,25 +72,15 @@ class Comparison:
 
 
 class Claim:
-    """A claim that holds if all its comparisons hold in the mean over the seeds.
-
-    Args:
-        text: The claim, with its criterion if that is not obvious.
-        comparisons: What decides.
-    """
+    """A statement about the results; it holds if all of its comparisons hold."""
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
         self.text, self.comparisons = text, comparisons
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """Whether a claim holds.
-
-    Args:
-        claim: The claim.
-        earlier: Whether it held after fewer rounds, by their number.
-    """
+class ClaimResult:
+    """An evaluated claim; `earlier` maps a number of rounds to whether the claim held then."""
 
     claim: Claim
     earlier: dict[int, bool]
@@ -102,30 +91,28 @@ class Verdict:
 
     @property
     def is_clear(self) -> bool:
-        """Whether more seeds would hardly change it: two standard errors from each limit."""
+        """True if the result is more than two standard errors from the limit."""
         distance = min(comparison.distance for comparison in self.claim.comparisons)
         return abs(distance) > 2
 
     @property
     def measured(self) -> str:
-        """All comparisons if they are few, else those that decide."""
+        """The comparisons as text; only the decisive ones if there are many."""
         shown, more = self.claim.comparisons, ""
         if len(shown) > _MAX_SHOWN:
             failing = [comparison for comparison in shown if not comparison.holds]
             closest = min(shown, key=lambda comparison: comparison.limit - comparison.mean)
-            which = "those that fail" if failing else "the one closest to failing"
-            more = f" ({which}, of {len(shown)} comparisons)"
+            which = f"{len(failing)} failing" if failing else "the closest"
+            more = f" ({which} of {len(shown)} comparisons)"
             shown = tuple(failing or [closest])
         return "; ".join(map(str, shown)) + more
 
     @property
     def reasons(self) -> list[str]:
-        """The explanations of what does not hold."""
         comparisons = self.claim.comparisons
         return list(dict.fromkeys(c.reason for c in comparisons if not c.holds and c.reason))
 
     def to_json(self) -> dict[str, Any]:
-        """Its entry in `claims` of results.json."""
         return {
             "claim": self.claim.text,
             "holds": self.holds,
@@ -144,27 +131,26 @@ class Verdict:
         }
 
 
-def judge(results: Results) -> list[Verdict]:
-    """Judge the claims of the study; empty if it has none."""
+def judge(results: StudyResults) -> list[ClaimResult]:
+    """Evaluate the claims of the study, if it has any."""
     study = results.study
     if study.claims is None:
         return []
     function = loaded_function(study.claims)
-    rounds = [number for number in study.claims_after if number < results.rounds]
-    earlier = [_claims(function, results.until(number)) for number in rounds]
+    earlier = {
+        rounds: [ClaimResult(claim, {}).holds for claim in _claims(function, results.until(rounds))]
+        for rounds in study.claims_after
+        if rounds < results.rounds
+    }
     return [
-        Verdict(
-            claim,
-            {
-                number: Verdict(claims[index], {}).holds
-                for number, claims in zip(rounds, earlier, strict=True)
-            },
-        )
+        ClaimResult(claim, {rounds: held[index] for rounds, held in earlier.items()})
         for index, claim in enumerate(_claims(function, results))
     ]
 
 
-def _claims(function: Callable[[Results], Iterable[Claim]], results: Results) -> Sequence[Claim]:
+def _claims(
+    function: Callable[[StudyResults], Iterable[Claim]], results: StudyResults
+) -> Sequence[Claim]:
     try:
         with (
             error_context(f"{results.study.claims}:"),
@@ -174,4 +160,5 @@ def _claims(function: Callable[[Results], Iterable[Claim]], results: Results) ->
     except ConfigError:
         raise
     except Exception as error:
-        raise ConfigError(f"{results.study.claims} failed: {describe_exception(error)}") from error
+        message = f"{results.study.claims} failed: {describe_exception(error)}"
+        raise ConfigError(message, key="claims", code="failed") from error

@@ -1,4 +1,4 @@
-"""`comlad study`: run what is missing of a study, write its results and print its tables."""
+"""`comlad study`: compute the missing runs of a study, then write and print its results."""
 
 import json
 import logging
@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from comlad.config import invalid, require
-from comlad.errors import RoundError
+from comlad.config import require
+from comlad.errors import ConfigError, RoundError
 from comlad_lab.study._file import Engine, Study, Tables, read_study
-from comlad_lab.study._grid import Results, Trial
+from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions
@@ -24,14 +24,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What options of the command line change in a study.
+    """Command-line overrides of a study file.
 
     Args:
-        assignments: `table.key=value` strings, which change the experiment.
+        assignments: `table.key=value` strings that change the experiment.
         seeds: The number of seeds.
-        engine: "inprocess" or "processes".
-        seed: The only seed, in place of several.
-        pdf: Whether to write the figures as PDF, too.
+        seed: A single seed that replaces those of the study.
     """
 
     assignments: Sequence[str] = ()
@@ -41,30 +39,30 @@ class Changes:
     pdf: bool = False
 
     def read(self, path: Path | Tables) -> Study:
-        """Read a study file with the changes."""
+        """Read a study file and apply the overrides."""
         study = read_study(path, self.assignments)
         if self.seeds is not None:
             require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
             study = replace(study, seeds=tuple(range(self.seeds)))
         if self.seed is not None:
-            require(0 <= self.seed < 2**63, "--seed", self.seed, "must be from 0 to 2^63 − 1")
+            require(0 <= self.seed < 2**63, "--seed", self.seed, "must be between 0 and 2^63 − 1")
             study = replace(study, seeds=(self.seed,))
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
-        """Read it like `read`; raises ConfigError for an assignment that the axes undo."""
+        """Like `read`, but raise ConfigError for an assignment that an axis overrides."""
         study = self.read(path)
         for assignment in self.assignments:
             others = [other for other in self.assignments if other != assignment]
             before = replace(self, assignments=others).read(path)
-            if before.experiment != study.experiment and [*before.variants()] == [
-                *study.variants()
-            ]:
-                raise invalid("--set", assignment, "must be a key that the axes leave as it is")
+            is_new = before.experiment != study.experiment
+            if is_new and [*before.variants()] == [*study.variants()]:
+                message = f"--set {assignment} has no effect because an axis overrides that key"
+                raise ConfigError(message, key="--set", code="conflict")
         return study
 
     def command(self, path: Path) -> str:
-        """The command that runs a study file with the changes."""
+        """The equivalent command line."""
         words = [word for assignment in self.assignments for word in ("--set", assignment)]
         if self.seeds is not None:
             words += ["--seeds", str(self.seeds)]
@@ -81,22 +79,13 @@ def run_study(
     dry_run: bool = False,
     as_json: bool = False,
 ) -> None:
-    """Run what is missing of a study, write its results and print them.
-
-    Args:
-        path: The study file.
-        changes: What to change in it.
-        options: Where the runs are computed.
-        out: The directory of the results (default: out/ and the study's name).
-        dry_run: List the runs, without running them.
-        as_json: Print the results as JSON, without the values at each evaluation.
-    """
+    """Compute the missing runs of a study file, then write and print the results."""
     study = changes.read_checked(path)
     out = out or Path("out", study.name)
     if dry_run:
         Runner(study if study.tune is None else study.tuning(), out, options).describe()
         if study.search is not None:
-            print("the runs of search are not listed: each depends on the results before it")
+            print("the runs of [search] are not listed because each depends on earlier results")
         return
     if results := finish_study(study, options, out, as_json, changes.command(path)):
         for warning in results.warnings():
@@ -105,20 +94,20 @@ def run_study(
 
 def finish_study(
     study: Study, options: RunOptions, out: Path, as_json: bool, command: str
-) -> Results | None:
-    """Run what is missing of a study, write and print its results; None if shards are missing."""
+) -> StudyResults | None:
+    """Complete a study, then write and print its results; None if other shards are unfinished."""
     results = complete_study(study, out, replace(options, hidden=options.hidden or as_json))
     if results is not None:
         _finish(Report(results, command), out, as_json)
         return results
-    print("runs of other shards are missing; the last shard writes the results")
+    print("other shards have not finished yet; the last one to finish writes the results")
     if study.tune is not None:
-        print("with tune, start all shards a second time, for the runs with the values chosen")
+        print("this study uses [tune]: start all shards again to run it with the tuned values")
     return None
 
 
-def complete_study(study: Study, out: Path, options: RunOptions) -> Results | None:
-    """Run what is missing of a study; None if other shards have not finished theirs."""
+def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults | None:
+    """Compute the missing runs of a study; None if other shards are unfinished."""
     grid, trials = None, list[Trial]()
     if study.tune is not None:
         if (grid := Runner(study.tuning(), out, options).run()) is None:
@@ -127,16 +116,16 @@ def complete_study(study: Study, out: Path, options: RunOptions) -> Results | No
     if study.search is not None:
         study, trials = with_strongest_attacks(study, out, options)
     results = Runner(study, out, options).run(warn=grid is None)
-    return None if results is None else Results(study, results.runs, grid, trials)
+    return None if results is None else StudyResults(study, results.runs, grid, trials)
 
 
 def tabulate_runs(
     directories: Sequence[Path], out: Path | None, as_json: bool = False, pdf: bool = False
 ) -> None:
-    """Write and print the table of runs that `comlad run` has left in directories.
+    """Write and print a table that compares the output directories of `comlad run`.
 
-    Runs of the same experiment with different seeds are one line. A second run with the same
-    seed, for instance on other data of the devices, is in another line.
+    Runs that differ only in their seed share a row. A second run with the same seed, for example
+    on different device data, gets its own row.
     """
     out = out or Path("out", "comparison")
     groups: dict[str, dict[int, RunResult]] = {}
@@ -146,7 +135,7 @@ def tabulate_runs(
     seeds_of_start = Counter(start for start, _ in starts)
     for directory, (experiment, result) in found_runs.items():
         seed, name = experiment.pop("seed"), experiment["name"]
-        # Each seed may start from a model of its own, such as out/clean-0.
+        # Each seed may start from its own model, such as out/clean-0.
         if (start := experiment.get("start_from")) and seeds_of_start[start] == 1:
             experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
         key = json.dumps(experiment, sort_keys=True)
@@ -159,7 +148,8 @@ def tabulate_runs(
     seeds = {labels[key]: tuple(sorted(runs)) for key, runs in groups.items()}
     if len(set(seeds.values())) > 1:
         found = "; ".join(f"{name}: {', '.join(map(str, own))}" for name, own in seeds.items())
-        raise invalid("seeds", found, "must be the same for all experiments")
+        message = f"all experiments must have been run with the same seeds, but found {found}"
+        raise ConfigError(message, key="seeds", code="mismatch")
     study = Study(
         name=out.name,
         experiment={"rounds": experiment["rounds"]},
@@ -171,7 +161,7 @@ def tabulate_runs(
     runs: dict[tuple[str, ...], list[RunResult]] = {
         (labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()
     }
-    _finish(Report(Results(study, runs)), out, as_json)
+    _finish(Report(StudyResults(study, runs)), out, as_json)
 
 
 def _finish(report: Report, out: Path, as_json: bool) -> None:
@@ -182,4 +172,4 @@ def _finish(report: Report, out: Path, as_json: bool) -> None:
     else:
         report.print(out)
     if not report.results.finished:
-        raise RoundError(f"every run failed; {out / f'{report.results.study.name}.md'} says why")
+        raise RoundError(f"every run failed; see {out / f'{report.results.study.name}.md'}")

@@ -1,4 +1,4 @@
-"""Warn of variants that differ in less, or in more, than their labels say."""
+"""Warn about variants whose labels do not describe how they really differ."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -7,7 +7,7 @@ from comlad_lab.study._file import Study, Variant
 
 
 def confounds(study: Study, variants: Sequence[Variant]) -> dict[str, Variant]:
-    """The first variant with each warning."""
+    """Map each warning to the first variant that it applies to."""
     found: dict[str, Variant] = {}
     for warning, variant in (*_undone_changes(study, variants), *_implied_tasks(variants)):
         found.setdefault(warning, variant)
@@ -15,7 +15,7 @@ def confounds(study: Study, variants: Sequence[Variant]) -> dict[str, Variant]:
 
 
 def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
-    """The values of nested tables and lists, by keys such as "step.learning_rate"."""
+    """Flatten nested tables and lists into pairs such as ("step.learning_rate", 0.1)."""
     if isinstance(value, Mapping | list):
         for name, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
             yield from leaves(inner, f"{key}.{name}".lstrip("."))
@@ -24,7 +24,7 @@ def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _undone_changes(study: Study, variants: Sequence[Variant]) -> Iterator[tuple[str, Variant]]:
-    """Find keys of a label that a later axis replaces, other than to switch the attack off."""
+    """Find keys that a later axis overrides, unless it only switches the attack off."""
     for variant in variants:
         final = dict(leaves(variant.tables))
         _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
@@ -34,8 +34,8 @@ def _undone_changes(study: Study, variants: Sequence[Variant]) -> Iterator[tuple
             for key, value in leaves(study.axes[axis][label]):
                 if final.get(key) != value and not key.startswith(exempt):
                     warning = (
-                        f"[axis.{axis}] sets {key}, which a later axis replaces, so that the label "
-                        "does not apply: must come after that axis"
+                        f"[axis.{axis}] sets {key}, but a later axis overrides it; move "
+                        f"[axis.{axis}] after that axis"
                     )
                     yield warning, variant
                     break
@@ -50,7 +50,7 @@ def _implied_tasks(variants: Sequence[Variant]) -> Iterator[tuple[str, Variant]]
             by_default.setdefault(keys.get("load", 1) != 1, variant)
     if len(by_default) == 2:
         warning = (
-            '[coding] tasks is missing, and so "redrawn" here but "fixed" with load 1: a gain may '
-            "come from exchanged data, not from redundancy; must be given"
+            '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may '
+            "come from reshuffled data rather than redundancy; set tasks explicitly"
         )
         yield warning, by_default[True]

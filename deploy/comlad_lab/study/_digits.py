@@ -1,4 +1,4 @@
-"""Format the numbers of a table's column, all with the same digits and unit."""
+"""Format all numbers in a table column with the same precision and unit."""
 
 import math
 from collections.abc import Sequence
@@ -7,20 +7,13 @@ from dataclasses import dataclass, replace
 from comlad.runs import BYTE_UNITS
 from comlad_lab.study._cells import ACCURACIES, Cells
 
-# Significant digits of the smallest mean of a column: with errors, and with one seed.
+# Significant digits of a column's smallest mean: the range with errors, and for a single seed.
 _FEWEST, _MOST, _WITHOUT_ERROR = 3, 5, 4
 
 
 @dataclass(frozen=True, slots=True)
 class NumberFormat:
-    """The format of a mean and its error.
-
-    Args:
-        decimals: Digits after the point.
-        scale: The factor of the numbers, such as 100 for percent.
-        unit: The text after them.
-        has_exponent: Whether each is written with its own power of ten.
-    """
+    """The format of a mean and its error; both are multiplied by `scale` (100 for percent)."""
 
     decimals: int
     scale: float = 1.0
@@ -28,7 +21,7 @@ class NumberFormat:
     has_exponent: bool = False
 
     def __call__(self, mean: float, error: float = math.nan) -> str:
-        """Format a mean, and its error if that is finite; a dash if the mean is not."""
+        """Format "mean ± error"; omit a non-finite error, and show a non-finite mean as a dash."""
         if not math.isfinite(mean):
             return "–"
         numbers = [self.scale * x for x in (mean, error) if math.isfinite(x)]
@@ -40,13 +33,12 @@ class NumberFormat:
 
 
 def column_format(cells: Cells, column: str) -> NumberFormat:
-    """The format of a column of the table."""
     own = [row[column] for row in cells.table.values()]
     return value_format(cells, column, [(cell.mean, cells.error(cell)) for cell in own])
 
 
 def value_format(cells: Cells, column: str, numbers: Sequence[tuple[float, float]]) -> NumberFormat:
-    """One format for means and errors of the value that a column shows."""
+    """A common format for (mean, error) pairs of the value that a column shows."""
     numbers = [(abs(mean), error) for mean, error in numbers if math.isfinite(mean) and mean]
     value = cells.value_of(column)
     if cells.is_bytes(column):
@@ -64,7 +56,7 @@ def value_format(cells: Cells, column: str, numbers: Sequence[tuple[float, float
 
 
 def _fitted(numbers: Sequence[tuple[float, float]]) -> NumberFormat:
-    """The format that shows the first digit of each error of positive means, within limits."""
+    """A format with enough digits to show the first significant digit of each error."""
     if all(mean % 1 == 0 and mean < 1e9 and not error > 0 for mean, error in numbers):
         return NumberFormat(0)
     exponents = [_exponent(mean) for mean, _ in numbers]

@@ -1,6 +1,6 @@
-"""Study files: an experiment, varied along named axes, over seeds."""
+"""Read study files, which sweep an experiment over named axes and seeds."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from itertools import product
@@ -14,7 +14,6 @@ from comlad.config import (
     read_fields,
     read_toml,
     require,
-    unknown,
     with_assignments,
 )
 from comlad.errors import ConfigError
@@ -26,26 +25,26 @@ from comlad_lab.study._options import Search, TableOptions, Tuning
 Tables = Mapping[str, Any]
 Engine = Literal["inprocess", "processes"]
 
-# Of results.csv, besides the axes; those that an axis might be named after.
+# Columns of results.csv whose names an axis must not take.
 _COLUMNS = ("seed", "rounds", "seconds", "loss", "accuracy")
 
-# Tuning runs have seeds from here on, so that no method is chosen on the seeds that judge it.
+# Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
 _TUNING_SEED = 1_000_000
 
-# The labels that `search` adds to the axis "attack", and their attacks until it has chosen.
+# The labels that [search] adds to the "attack" axis, and their placeholder attacks.
 BEST_DEFAULT, SEARCHED = "best default", "searched"
 _BEFORE_SEARCH = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
 
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The key `network` of a study with device processes: links between them and the server.
+    """The `[network]` table of a study: the links between device processes and the server.
 
     Args:
-        uplink: The rate from each device to the server, such as "10mbit"; None: unlimited.
+        uplink: The rate from each device to the server, such as "10mbit" (default: unlimited).
         downlink: The rate from the server to each device.
-        namespaces: Whether to count the bytes of the network interfaces as well; implied by a
-            rate. Each needs Linux and root.
+        namespaces: Use network namespaces to count link-layer bytes; implied by a rate. Requires
+            Linux and root.
     """
 
     uplink: str | None = None
@@ -53,7 +52,7 @@ class Links:
     namespaces: bool = False
 
     def __post_init__(self) -> None:
-        bits_per_second("uplink", self.uplink)  # raises ConfigError if they are no rates
+        bits_per_second("uplink", self.uplink)  # raises ConfigError for a malformed rate
         bits_per_second("downlink", self.downlink)
 
     @property
@@ -63,13 +62,7 @@ class Links:
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """One point of the grid.
-
-    Args:
-        labels: Its label on each axis.
-        tables: Its experiment, without a seed.
-        links: The links of its device processes.
-    """
+    """One point of the grid: its label on each axis, and its experiment without a seed."""
 
     labels: Mapping[str, str]
     tables: Tables
@@ -81,28 +74,19 @@ class Variant:
 
 @dataclass(frozen=True, slots=True)
 class Study:
-    """An experiment, varied along named axes, over seeds.
+    """A sweep of an experiment over named axes and seeds.
 
     Args:
-        name: Name of the study and of its directory of results.
-        experiment: The experiment that is varied, as the tables of its file.
-        directory: Where relative paths in it start.
-        title: The title of its page (default: the name).
-        text: What the page says of it, in Markdown.
-        axes: For each axis, by label, the tables that change.
-        seeds: The seeds of each variant.
-        tables: The tables of results.
-        curves: The metrics whose curves are drawn (default: those of the tables).
-        pdf: Whether each figure is written as PDF, too.
-        histogram: Whether the devices' samples by class are drawn.
-        claims: "FILE.py:FUNCTION" with what is claimed of the results, loaded; None: nothing.
-        claims_after: Fewer rounds after which the claims are judged as well.
-        tune: The choice of a parameter for each method; None: there is none.
-        search: The search for the strongest attack on each method; None: there is none.
-        engine: "inprocess" or "processes", as in `comlad run`. They give the same model.
-        data: The devices' own data, as in `comlad run --data`, with {seed} in place of the seed;
-            None: the experiment has the data.
-        chosen: By the labels of a variant, the label and the tables of `tune` and `search`.
+        experiment: The tables of the base experiment.
+        directory: The base directory for relative paths in the experiment.
+        text: The introduction of the report, in Markdown.
+        axes: The overrides of the experiment, by axis and label.
+        curves: The metrics to plot (default: those in the tables).
+        histogram: Plot the class distribution of each device.
+        claims: The function that yields the claims, as "FILE.py:FUNCTION".
+        claims_after: Earlier rounds at which the claims are also evaluated.
+        data: The device data as in `comlad run --data`; "{seed}" is replaced by the seed.
+        chosen: The label and overrides that `tune` and `search` chose for each variant.
     """
 
     name: str
@@ -125,24 +109,30 @@ class Study:
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        require(Path(self.name).name == self.name, "name", self.name, "must be that of a file")
-        require(len(self.seeds) > 0, "seeds", list(self.seeds), "must be at least one")
-        different = len({*self.seeds}) == len(self.seeds)
-        require(different, "seeds", list(self.seeds), "must be different numbers")
+        require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
+        require(len(self.seeds) > 0, "seeds", self.seeds, "must contain at least one seed")
+        is_unique = len({*self.seeds}) == len(self.seeds)
+        require(is_unique, "seeds", self.seeds, "must not contain duplicates")
         for axis, labels in self.axes.items():
-            require(axis not in _COLUMNS, "axis", axis, "must not be a column of results.csv")
-            require(bool(labels), f"[axis.{axis}]", {}, 'must have lines such as "d = 3" = {…}')
+            if axis in _COLUMNS:
+                message = f"rename [axis.{axis}]: results.csv already has a column with that name"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+            if not labels:
+                message = f'[axis.{axis}] is empty; add labels such as "d = 3" = {{ … }}'
+                raise ConfigError(message, key=f"axis.{axis}", code="missing")
         tuned = [] if self.tune is None else [self.tune.axis]
         shared = [] if self.tune is None else self.tune.worst_axes
         for named in ([*tuned, *shared], *([*table.axes, *tuned] for table in self.tables)):
             for axis in named:
-                if axis not in self.axes:
-                    raise unknown("axis", axis, self.axes)
-                requirement = "must be named once, as rows, columns, worst, mean or tuned axis"
-                require(named.count(axis) == 1, "axis", axis, requirement)
+                require_known("axis", axis, self.axes)
+                if named.count(axis) > 1:
+                    message = (
+                        f"axis {axis!r} can be only one of rows, columns, worst, mean or tuned"
+                    )
+                    raise ConfigError(message, key=f"axis.{axis}", code="conflict")
 
     def variants(self) -> Iterator[Variant]:
-        """All points of the grid, the first axis varying the least."""
+        """All points of the grid; the first axis varies slowest."""
         for labels in product(*self.axes.values()):
             chosen = dict(zip(self.axes, labels, strict=True))
             tables = attacked = {"name": self.name, **self.experiment}
@@ -154,17 +144,18 @@ class Study:
             tables = with_kept_tolerance(attacked, tables)
             with error_context("[network]"):
                 links = read_fields(Links, tables.pop("network", {}))
-                if links != Links() and self.engine == "inprocess":
-                    raise invalid("engine", self.engine, 'must be "processes"')
+            if links != Links() and self.engine == "inprocess":
+                message = '[network] requires engine = "processes"'
+                raise ConfigError(message, key="network", code="conflict")
             yield Variant(chosen, tables, links)
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
-        """The experiment of one run, and the devices' own data."""
+        """The experiment and the device data of one run."""
         tables = {**variant.tables, "name": str(variant), "seed": seed}
         return tables, self.data and self.data.replace("{seed}", str(seed))
 
     def tuning(self) -> "Study":
-        """The study whose results decide the choice of `tune`, with seeds of its own."""
+        """This study with the tuning seeds."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
         if isinstance(seeds, int):
@@ -172,12 +163,12 @@ class Study:
         return replace(self, seeds=seeds)
 
     def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
-        """The study without the tuned axis, with one of its labels for each variant."""
+        """This study without the tuned axis; each variant uses its chosen label instead."""
         assert self.tune is not None
         axes, place = list(self.axes.values()), list(self.axes).index(self.tune.axis)
 
         def changes(variant: tuple[str, ...], label: str) -> Tables:
-            # The later axes once more, so that the experiment is the one that was tuned.
+            # Reapply the later axes, so that the result is exactly the experiment that was tuned.
             later = zip(axes[place:], (label, *variant[place:]), strict=True)
             return reduce(_changed, (axis[own] for axis, own in later))
 
@@ -191,7 +182,7 @@ class Study:
 
 @dataclass(frozen=True)
 class _Keys:
-    """The keys at the top of a study file that are no tables."""
+    """The top-level keys of a study file that are not tables."""
 
     name: str | None = None
     title: str = ""
@@ -210,15 +201,9 @@ _TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
 
 
 def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
-    """Read a study file.
+    """Read a study from a file, or from tables whose paths are relative to the current directory.
 
-    Args:
-        source: The file, or its tables; their paths start at the current directory.
-        assignments: `table.key=value` strings from --set, which change the experiment.
-
-    Raises:
-        ConfigError: The file is invalid; the message names the key, the value found and what is
-            allowed.
+    `assignments` are `table.key=value` strings from --set that change the experiment.
     """
     path = source if isinstance(source, Path) else Path("study")
     written = read_toml(source) if isinstance(source, Path) else source
@@ -226,7 +211,8 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
     assignments = list(assignments)
     for assignment in assignments:
         if assignment.partition("=")[0].strip() in ("seed", "name"):
-            raise invalid("--set", assignment, "must not set the seed or the name of the runs")
+            message = f"--set {assignment}: a study sets the seed and the name of each run itself"
+            raise ConfigError(message, key="--set", code="conflict")
     with error_context(f"{path}:"):
         own = {key: value for key, value in tables.items() if key not in _TABLES}
         keys = read_fields(_Keys, own, _TABLES)
@@ -238,60 +224,46 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
         experiment = with_kept_tolerance(experiment, with_assignments(experiment, assignments))
         views = tables.get("table", {})
         views = views if isinstance(views, list) else [_table(tables, "table")]
-        tune = None
-        if "tune" in tables:
-            with error_context("[tune]"):
-                tune = read_fields(Tuning, load_parts(_table(tables, "tune"), directory))
         axes = {axis: _labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
-        search = None
         if "search" in tables:
-            with error_context("[search]"):
-                search = read_fields(Search, load_parts(_table(tables, "search"), directory))
             for label, kind in _BEFORE_SEARCH.items():
-                own = dict(axes.get("attack", {}))
-                require(label not in own, "[axis.attack] label", label, "must be left to search")
-                axes["attack"] = {**own, label: {"attack": {"kind": kind}}}
-        claims = keys.claims
-        if claims is not None:
-            claims = claims if ":" in claims else f"{claims}:claims"
-            claims = load_parts({"claims": claims}, directory)["claims"]
-        return Study(
-            name=keys.name or path.stem,
-            experiment=experiment,
-            directory=experiment_directory,
-            title=keys.title,
-            text=keys.text,
-            axes=axes,
-            seeds=tuple(range(keys.seeds)) if isinstance(keys.seeds, int) else keys.seeds,
-            tables=tuple(_table_options(view, directory) for view in views),
-            curves=keys.curves,
-            pdf=keys.pdf,
-            histogram=keys.histogram,
-            claims=claims,
-            claims_after=keys.claims_after,
-            tune=tune,
-            search=search,
-            engine=keys.engine,
-            data=keys.data and str(directory / keys.data),
-        )
+                if label in axes.get("attack", {}):
+                    message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
+                    raise ConfigError(message, key="axis.attack", code="conflict")
+                axes["attack"] = {**axes.get("attack", {}), label: {"attack": {"kind": kind}}}
+        settings = vars(keys) | {
+            "name": keys.name or path.stem,
+            "seeds": tuple(range(keys.seeds)) if isinstance(keys.seeds, int) else keys.seeds,
+            "tables": tuple(_table_options(view, directory) for view in views),
+            "data": keys.data and str(directory / keys.data),
+        }
+        for name, options in (("tune", Tuning), ("search", Search)):
+            if name in tables:
+                with error_context(f"[{name}]"):
+                    table = load_parts(_table(tables, name), directory)
+                    settings[name] = read_fields(options, table)
+        if keys.claims is not None:
+            claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
+            settings |= load_parts({"claims": claims}, directory)
+        return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
 
 
 def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
-    """The tables as changes of the file that `from` names, and where relative paths start."""
+    """Merge the tables into the file named by `from`; also return the base for relative paths."""
     changes = dict(tables)
     source = changes.pop("from", None)
     if source is None:
         return changes, directory
     if not isinstance(source, str):
-        raise invalid(key, source, "must be the path of a file")
+        raise invalid(key, source, "must be a file path", code="wrong-type")
     path = directory / source
     base = read_toml(path)
-    require("from" not in base, key, source, "must be a file without `from` of its own")
+    require("from" not in base, key, source, "must be a file that does not use `from` itself")
     return _changed(base, changes), path.parent
 
 
 def _table_options(table: Tables, directory: Path) -> TableOptions:
-    """A [table], with the functions of its values loaded."""
+    """Read a [table] and load the functions that it names."""
     with error_context("[table]"):
         table = load_parts(table, directory)
         if isinstance(values := table.get("value"), list):
@@ -303,35 +275,39 @@ def _table_options(table: Tables, directory: Path) -> TableOptions:
 def _table(tables: Tables, name: str) -> dict[str, Any]:
     table = tables.get(name, {})
     if not isinstance(table, dict):
-        raise invalid(name, table, f"must be a table, [{name}]")
+        raise invalid(name, table, "must be a table", code="wrong-type")
     return table
 
 
 def _labels(axis: str, labels: Any) -> Mapping[str, Tables]:
-    """The changes by label; `every = "attacks"` stands for a label for each kind of attack."""
+    """The overrides by label; `every = "attacks"` expands to one label per kind of attack."""
     if not isinstance(labels, dict):
-        raise invalid(f"axis.{axis}", labels, f"must be a table, [axis.{axis}]")
+        raise invalid(f"axis.{axis}", labels, "must be a table", code="wrong-type")
     result: dict[str, Any] = {}
     if isinstance(family := labels.get("every"), str):
         families = [name for name in REGISTRIES if name != "preaggregators"]
-        if family not in families:
-            raise unknown(f"[axis.{axis}] every", family, families)
+        require_known(f"[axis.{axis}] every", family, families)
         key = family.removesuffix("s")
         result = {kind: {key: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
         labels = {label: change for label, change in labels.items() if label != "every"}
     for label, change in labels.items():
         place = f'[axis.{axis}] "{label}"'
         if not isinstance(change, dict):
-            requirement = "must be a table with changes, such as { coding.load = 3 }"
-            raise invalid(place, change, requirement)
+            message = f"{place} must be a table of overrides, such as {{ coding.load = 3 }}"
+            raise ConfigError(message, key=f"axis.{axis}", code="wrong-type")
         for key in ("seed", "name"):
             if key in change:
-                raise ConfigError(f"{place}: {key} cannot be varied; the study sets it")
+                message = f"{place} cannot set {key}: the study sets it for each run"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
     return {**result, **labels}
 
 
+def require_known(key: str, name: str, known: Collection[str]) -> None:
+    require(name in known, key, name, f"must be one of {[*known]}", code="unknown-name")
+
+
 def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
-    """The tables after changes: a table with a `kind` replaces the old one, others are merged."""
+    """Apply overrides: a table with a `kind` replaces the old table; other tables are merged."""
     result = dict(tables)
     for key, change in changes.items():
         old = result.get(key)

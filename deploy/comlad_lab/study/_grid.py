@@ -1,22 +1,23 @@
-"""The results of all runs of a study, by the labels of its axes."""
+"""The results of all runs of a study, indexed by the labels of its axes."""
 
 import json
 import math
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import is_reference, require, unknown
-from comlad_lab.study._file import Study, Tables
+from comlad.config import is_reference, unknown
+from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
+
+_MAX_WARNINGS = 8
 
 
 class Values(dict[Any, NDArray[np.float64]]):
-    """A value for each seed, by the label of a variant, or the tuple of its labels."""
+    """One value per seed, by the label of a variant (a tuple if there are several axes)."""
 
     def __missing__(self, labels: object) -> NDArray[np.float64]:
         raise unknown("labels", str(labels), map(str, self))
@@ -24,17 +25,15 @@ class Values(dict[Any, NDArray[np.float64]]):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """An attack that `search` has tried on a method.
+    """An attack that `search` tried against a method.
 
     Args:
-        method: Its label on each axis but that of the attacks.
-        attack: The [attack] table.
-        is_default: True for an attack other than shift with its default parameters.
-        values: The value that decides, for each seed of the search on which it was tried.
-        harm: Their mean, with the sign that makes it larger for a stronger attack; infinite if it
-            ended a run, NaN if it could not run.
-        failure: Why a run failed; None if none did.
-        chosen_as: The labels that have this attack in the study.
+        method: The method's label on each axis except "attack".
+        is_default: True if the attack has its default parameters and is not `shift`.
+        values: The objective for each search seed on which the attack was tried.
+        harm: The mean objective, signed so that a stronger attack scores higher. Infinite if the
+            attack ended a run, and NaN if it could not run.
+        chosen_as: The labels under which the study reports this attack.
     """
 
     method: Mapping[str, str]
@@ -51,22 +50,20 @@ class Trial:
         return ", ".join([self.attack["kind"], *sorted(given)])
 
 
-class Results:
+class StudyResults:
     """The results of all runs of a study.
 
     Args:
-        study: The study.
-        runs: By the labels of a variant, in the order of the axes, its runs in the order of the
-            seeds.
-        tuning: The results from which `tune` has chosen; None without it.
-        trials: The attacks from which `search` has chosen.
+        runs: The runs of each variant in the order of the seeds, by the variant's labels.
+        tuning: The results of the tuning runs, if any.
+        trials: The attacks that `search` tried.
     """
 
     def __init__(
         self,
         study: Study,
         runs: Mapping[tuple[str, ...], Sequence[RunResult]],
-        tuning: "Results | None" = None,
+        tuning: "StudyResults | None" = None,
         trials: Sequence[Trial] = (),
     ) -> None:
         self.study, self.runs, self.tuning, self.trials = study, runs, tuning, trials
@@ -75,73 +72,68 @@ class Results:
 
     @property
     def default_metric(self) -> str:
-        """The accuracy or the perplexity if there is one, else the loss."""
+        """Accuracy or perplexity if available, otherwise loss."""
         return next((name for name in ("accuracy", "perplexity") if name in self.metrics), "loss")
 
     @property
     def rounds(self) -> int:
-        """The most rounds of a run."""
+        """The number of rounds of the longest run."""
         return max((run.rounds[-1] for run in self.finished), default=0)
 
-    def warnings(self) -> list[str]:
-        """The warnings of the runs; of those that differ only in numbers the first, and a count."""
-        alike: dict[str, dict[str, str]] = {}
+    def all_runs(self) -> Iterator[tuple[dict[str, str], int, RunResult]]:
+        """Yield the labels by axis, the seed and the result of every run."""
         for labels, runs in self.runs.items():
             for seed, run in zip(self.study.seeds, runs, strict=True):
-                for warning in run.warnings:
-                    kind = re.sub(r"\b\d([\d., ]|e[+-])*", "", warning)
-                    name = ", ".join([*labels, f"seed {seed}"])
-                    alike.setdefault(kind, {}).setdefault(name, warning)
-        total, lines = len(self.runs) * len(self.study.seeds), []
-        for by_run in alike.values():
-            name, warning = next(iter(by_run.items()))
-            lines.append(f"{len(by_run)} of {total} runs, such as {name}: {warning}")
+                yield dict(zip(self.study.axes, labels, strict=True)), seed, run
+
+    def warnings(self) -> list[str]:
+        """The most frequent warnings, each with the number of affected runs and an example."""
+        affected: dict[str, list[str]] = {}
+        for labels, seed, run in self.all_runs():
+            for warning in dict.fromkeys(run.warnings):
+                name = ", ".join([*labels.values(), f"seed {seed}"])
+                affected.setdefault(warning, []).append(name)
+        total = len(self.runs) * len(self.study.seeds)
+        lines = [
+            f"{len(names)} of {total} runs, such as {names[0]}: {warning}"
+            for warning, names in sorted(affected.items(), key=lambda item: -len(item[1]))
+        ]
+        if (more := len(lines) - _MAX_WARNINGS) > 1:
+            lines[_MAX_WARNINGS:] = [f"{more} more warnings are listed in results.json"]
         return lines
 
     def check_value(self, key: str, name: str) -> None:
-        """Raise ConfigError if runs have finished but have no such value."""
-        known = [*self.metrics, *RunResult().totals]
-        require(not self.metrics or name in known, key, name, f"must be one of {', '.join(known)}")
+        """Raise ConfigError if the finished runs have no metric or total with this name."""
+        if self.metrics:
+            require_known(key, name, [*self.metrics, *RunResult().totals])
 
     def each(self, value: Measure) -> Values:
-        """A value of each run: a metric at its end, such as "loss", or a function of the run.
+        """Measure every run by a final metric, such as "loss", or by a function of the run.
 
-        Infinite for a run that diverged, and NaN for one that failed otherwise.
+        The value is infinite if the run diverged, and NaN if it failed for a different reason.
         """
         if isinstance(value, str) and not is_reference(value):
             self.check_value("value", value)
         return Values(
-            {
-                labels if len(labels) != 1 else labels[0]: np.array(
-                    [measure(value, run) for run in own]
-                )
-                for labels, own in self.runs.items()
-            }
+            (labels[0] if len(labels) == 1 else labels, np.array([measure(value, x) for x in runs]))
+            for labels, runs in self.runs.items()
         )
 
-    def where(self, **labels: str) -> "Results":
-        """The results with these labels, such as rule="mean", without the axes that they name."""
-        axes = list(self.study.axes)
+    def where(self, **labels: str) -> "StudyResults":
+        """Select results by label, such as `where(method="mean")`, and drop the selected axes."""
+        axes = self.study.axes
         for axis, label in labels.items():
-            if axis not in axes:
-                raise unknown("axis", axis, axes)
-            if label not in self.study.axes[axis]:
-                raise unknown(axis, label, self.study.axes[axis])
-        fixed = {axes.index(axis): label for axis, label in labels.items()}
+            require_known("axis", axis, axes)
+            require_known(axis, label, axes[axis])
+        remaining = {axis: changes for axis, changes in axes.items() if axis not in labels}
+        runs: dict[tuple[str, ...], list[RunResult]] = {}
+        for variant, _, run in self.all_runs():
+            if labels.items() <= variant.items():
+                runs.setdefault(tuple(variant[axis] for axis in remaining), []).append(run)
+        study = replace(self.study, axes=remaining, tables=(), chosen={})
+        return StudyResults(study, runs)
 
-        def others(variant: tuple[str, ...]) -> tuple[str, ...]:
-            return tuple(label for index, label in enumerate(variant) if index not in fixed)
-
-        axes_left = {axis: of for axis, of in self.study.axes.items() if axis not in labels}
-        study = replace(self.study, axes=axes_left, tables=(), chosen={})
-        runs = {
-            others(variant): own
-            for variant, own in self.runs.items()
-            if all(variant[index] == label for index, label in fixed.items())
-        }
-        return Results(study, runs)
-
-    def until(self, rounds: float) -> "Results":
-        """The results as they were after so many rounds."""
+    def until(self, rounds: float) -> "StudyResults":
+        """The results truncated to this many rounds."""
         runs = {labels: [run.until(rounds) for run in own] for labels, own in self.runs.items()}
-        return Results(self.study, runs)
+        return StudyResults(self.study, runs)

@@ -1,42 +1,35 @@
-"""The keys of [table], `tune` and `search` in a study file."""
+"""The `[table]`, `[tune]` and `[search]` tables of a study file."""
 
 from dataclasses import dataclass
 from typing import Literal
 
 from comlad.config import is_reference, require
+from comlad.errors import ConfigError
 
 Axis = Literal["rounds", "bytes", "seconds"]
 
 
 @dataclass(frozen=True, slots=True)
 class TableOptions:
-    """A [table] of a study file.
+    """A `[table]` of a study file.
 
     Args:
-        value: What the cells show: "accuracy", "loss" or another column of results.csv, or a
-            function of a run, "./FILE.py:FUNCTION". A list gives a column to each, but to
-            the accuracy only if there is one (default: the accuracy or, if there is none, the
-            loss).
-        title: Its title (default: what the cells are).
-        rows: The axis down (default: the first).
-        columns: The axis across (default: the second).
-        worst: An axis of which each cell shows the worst value, as papers do for attacks.
-        mean: An axis of which each cell shows the mean.
-        at: What all runs have in common where they are compared: "rounds", "bytes" of the uplink,
-            or "seconds".
-        target: Show the bytes (or rounds or seconds, as `at` says) until this value is reached;
-            "common": the best value that all runs reach.
-        last: The last part of the rounds over which the value is averaged, such as 0.2.
-        best: Whether the "largest" or the "smallest" value is the best, which also tells from
-            where a target is reached (default: the largest accuracy, the smallest value of any
-            other kind).
-        form: "table" or "heat map" (default: both if there is an axis across); "points": the table
-            and a figure of the means with their errors, in place of the curves.
-        error: The number after ±: the "standard error" of the mean, or the "standard deviation"
-            of the seeds.
-        percent: Whether the value is shown in percent; of several values only the accuracy.
-        digits: Digits after the point (default: three of an accuracy, one of percent, else as
-            many as the errors of a column need).
+        value: A column of results.csv, or a function of a run as "./FILE.py:FUNCTION". A list
+            gives one column per value (default: accuracy if available, otherwise loss).
+        rows: The row axis (default: the first axis).
+        columns: The column axis (default: the second axis).
+        worst: An axis over which each cell takes the worst value, typically the attacks.
+        mean: An axis over which each cell takes the mean.
+        at: Compare the runs at equal "rounds", uplink "bytes" or "seconds".
+        target: Show the cost, in the unit of `at`, of reaching this value. "common" is the best
+            value that all runs reach.
+        last: Average the value over this final fraction of the rounds, such as 0.2.
+        best: The direction of improvement (default: "largest" for accuracy, R² and saving).
+        form: "points" plots means and errors instead of curves (default: a table, plus a heat map
+            if there is a column axis).
+        error: The number after ±.
+        percent: Show the value in percent; if there are several, only the accuracy.
+        digits: The number of decimals (default: chosen from the errors).
     """
 
     value: str | tuple[str, ...] | None = None
@@ -55,40 +48,37 @@ class TableOptions:
     digits: int | None = None
 
     def __post_init__(self) -> None:
-        require(0 <= (self.digits or 0) <= 15, "digits", self.digits, "must be from 0 to 15")
-        require(0 <= self.last < 1, "last", self.last, "must be from 0 to less than 1")
-        requirement = "must be left out with `last` or a target"
-        is_list = isinstance(self.value, tuple)
-        across = "must be left out if value is a list"
-        require(not (is_list and self.columns), "columns", self.columns, across)
-        both = self.last > 0 and (self.target is not None or self.at not in (None, "rounds"))
-        require(not both, "at", self.at, requirement)
-        if self.last > 0 or self.at is not None:
-            values = self.value if isinstance(self.value, tuple) else [self.value]
-            requirement = "must be a metric with `at` or `last`; a function gets the whole run"
-            for value in values:
-                require(not is_reference(value), "value", value, requirement)
+        require(0 <= (self.digits or 0) <= 15, "digits", self.digits, "must be between 0 and 15")
+        require(0 <= self.last < 1, "last", self.last, "must be at least 0 and less than 1")
+        if isinstance(self.value, tuple) and self.columns:
+            message = "columns cannot be set if value is a list: each value gets its own column"
+            raise ConfigError(message, key="columns", code="conflict")
+        if self.last > 0 and (self.target is not None or self.at not in (None, "rounds")):
+            message = 'last cannot be combined with target, at = "bytes" or at = "seconds"'
+            raise ConfigError(message, key="last", code="conflict")
+        values = self.value if isinstance(self.value, tuple) else [self.value]
+        if (self.last > 0 or self.at is not None) and any(map(is_reference, values)):
+            message = "value cannot be a function if `at` or `last` is set; use a metric"
+            raise ConfigError(message, key="value", code="conflict")
 
     @property
     def axes(self) -> list[str]:
-        """The axes that it names."""
         return [axis for axis in (self.rows, self.columns, self.worst, self.mean) if axis]
 
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """The key `tune` of a study file: each method is shown with its best value on one axis.
+    """The `[tune]` table: report each method with its best label on one axis.
 
     Args:
-        axis: The axis with the values to choose from, such as learning rates.
-        by: The value that decides: a metric at the end of a run, or a function of a run,
-            "./FILE.py:FUNCTION" (default: the first value of the first table, as it is shown).
-        best: Whether its "largest" or its "smallest" value is chosen (default: as in a table).
-        worst: The axes whose labels share one choice, which is judged by the worst of them; []: a
-            choice for each variant (default: the axes that vary the attack, since a server does
-            not know it, and the `worst` or `mean` axis of the first table).
-        seeds: The seeds for the choice, or their number (default: as many as the study has,
-            others than its own).
+        axis: The axis to tune, such as a list of learning rates.
+        by: The objective: a final metric, or a function of a run as "./FILE.py:FUNCTION"
+            (default: the first value of the first table).
+        best: The direction of improvement (default: as in a table).
+        worst: Axes whose labels share one choice, scored by the worst label. The default is the
+            attack axes, since a server does not know the attack, plus the first table's `worst`
+            or `mean` axis. With [], every variant is tuned separately.
+        seeds: The tuning seeds or their number (default: as many as the study has, but different).
     """
 
     axis: str
@@ -99,21 +89,18 @@ class Tuning:
 
     @property
     def worst_axes(self) -> list[str]:
-        """The axes that `worst` names."""
         return [self.worst] if isinstance(self.worst, str) else list(self.worst or ())
 
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """The key `search` of a study file: each method is shown under the strongest attack found.
+    """The `[search]` table: report each method under the strongest attack that a search finds.
 
     Args:
-        budget: The number of attacks tried on each method, besides all with default parameters.
-        seeds: The number of seeds on which the strongest are compared, others than the study's.
-        by: The value that attacks make worse: a metric at the end of a run, or a function of a run,
-            "./FILE.py:FUNCTION" (default: the first value of the first table, with its `last`).
-        best: Whether its "largest" or its "smallest" value is the best for the server (default: as
-            in a table).
+        budget: Attacks to try per method, in addition to every attack with default parameters.
+        seeds: The number of separate seeds on which the strongest attacks are compared.
+        by: The objective that attacks degrade, as in `Tuning`.
+        best: The direction that is better for the server (default: as in a table).
     """
 
     budget: int = 24
@@ -122,5 +109,5 @@ class Search:
     best: Literal["largest", "smallest"] | None = None
 
     def __post_init__(self) -> None:
-        require(self.budget >= 0, "budget", self.budget, "must be at least 0 attacks")
+        require(self.budget >= 0, "budget", self.budget, "must be at least 0")
         require(self.seeds >= 1, "seeds", self.seeds, "must be at least 1")

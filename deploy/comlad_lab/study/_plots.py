@@ -1,4 +1,4 @@
-"""Figures of a study: curves over rounds and over uplink bytes, heat maps, and bytes by layer."""
+"""The figures of a study: training curves, heat maps, point plots, and traffic by layer."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -21,36 +21,38 @@ from matplotlib.ticker import (
     PercentFormatter,
 )
 
-from comlad_lab.figures import COLOURS, LAYERS, StyledFigure, drawing, label_ends
+from comlad_lab.figures import COLORS, LAYERS, StyledFigure, drawing, label_ends
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
 from comlad_lab.study._digits import column_format
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._result_tables import per_round, value_name
 from comlad_lab.study._run_result import RunResult
 
-# Curves in a panel that still differ in colour or dashes.
+# The number of distinct combinations of color and line style.
 MOST_CURVES = 24
 _DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
 _POINTS = 200
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
-# Ticks of accuracies, whose distances are about equal; every second one if the axis is long.
+# Roughly evenly spaced on a logit axis. A wide axis uses every second tick.
 _ACCURACY_TICKS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.95, 0.98, 0.99, 0.995)
 
-# From the worst to the best value; the lightness alone tells them apart in grey print.
+# From worst to best. The shades differ in lightness, so they also work in grayscale.
 _SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
 
 
 def draw_curves(
-    path: Path | None, results: Results, metric: str, across: str | None
+    path: Path | None, results: StudyResults, metric: str, across: str | None
 ) -> StyledFigure:
-    """Draw a metric over rounds and over uplink bytes, in a row for each label of an axis.
+    """Plot a metric over rounds and over uplink bytes, with one row per label of an axis.
 
-    A curve is the mean over the seeds, in a band from the lowest to the highest. If the runs begin
-    at different values, each is divided by its own: data of another seed would hide the rest.
+    Each curve is the mean over the seeds, with a band from minimum to maximum. If the initial
+    values differ, each run is divided by its own; otherwise that spread would hide the progress.
     """
     name = value_name(metric)
-    if metric not in (*ACCURACIES, "r2") and _begins_differ(results, metric):
+    starts = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
+    is_spread = bool(starts) and min(starts) > 0 and max(starts) > 1.001 * min(starts)
+    if is_spread and metric not in (*ACCURACIES, "r2"):
         results, name = _relative(results, metric), f"{name} / initial {name}"
     axes_names = list(results.study.axes)
     panels: dict[str, dict[str, Sequence[RunResult]]] = {}
@@ -59,7 +61,7 @@ def draw_curves(
         panel = "" if across is None else chosen.pop(across)
         panels.setdefault(panel, {})[", ".join(chosen.values())] = runs
     count = max(map(len, panels.values()))
-    height = max(3.3, 0.6 + 0.36 * count)  # for labels of two lines
+    height = max(3.3, 0.6 + 0.36 * count)  # room for two-line labels
     with drawing(path, (10, height * len(panels))) as figure:
         grid = figure.subplots(len(panels), 2, sharey=True, squeeze=False)
         figure.subplots_adjust(left=0.065, right=0.76, wspace=0.08, hspace=0.9 / (height - 0.9))
@@ -75,16 +77,8 @@ def draw_curves(
     return figure
 
 
-def _begins_differ(results: Results, metric: str) -> bool:
-    """Whether the values of the runs at x_0 differ, and can be divided by."""
-    begins = [
-        run.metrics[metric][0] for own in results.runs.values() for run in _finished(own, metric)
-    ]
-    return bool(begins) and min(begins) > 0 and max(begins) > 1.001 * min(begins)
-
-
-def _relative(results: Results, metric: str) -> Results:
-    """The results with the metric of each run divided by its value at x_0."""
+def _relative(results: StudyResults, metric: str) -> StudyResults:
+    """Divide each run's metric by its initial value."""
 
     def divided(run: RunResult) -> RunResult:
         values = [value / run.metrics[metric][0] for value in run.metrics[metric]]
@@ -94,7 +88,7 @@ def _relative(results: Results, metric: str) -> Results:
         labels: [divided(run) for run in _finished(own, metric)]
         for labels, own in results.runs.items()
     }
-    return Results(results.study, runs)
+    return StudyResults(results.study, runs)
 
 
 def _draw_row(
@@ -104,18 +98,18 @@ def _draw_row(
     for index, runs in enumerate(curves.values()):
         if not (finished := _finished(runs, metric)):
             continue
-        colour, dash = _style(index)
+        color, dash = _style(index)
         for axes, kind in ((left, "rounds"), (right, "bytes")):
             x, values = _common(finished, metric, kind)
             low, high, mean = values.min(axis=0), values.max(axis=0), values.mean(axis=0)
-            axes.fill_between(x, low, high, color=colour, alpha=opacity, linewidth=0)
-            axes.plot(x, mean, color=colour, linestyle=dash)
+            axes.fill_between(x, low, high, color=color, alpha=opacity, linewidth=0)
+            axes.plot(x, mean, color=color, linestyle=dash)
     left.xaxis.set_major_locator(MaxNLocator(6, integer=True))
     right.set_xscale("log")
     _label_ticks(right.xaxis, EngFormatter("B"))
 
 
-def _scale_values(axes: Axes, results: Results, metric: str) -> None:
+def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
     """Scale the vertical axis, which all panels share."""
     if metric in ACCURACIES:
         axes.set_ylim(0, 1)
@@ -125,7 +119,7 @@ def _scale_values(axes: Axes, results: Results, metric: str) -> None:
         axes.set_ylim(max(axes.get_ylim()[0], -1), 1)
         return
     axes.set_yscale("log")
-    runs = (run for own in results.runs.values() for run in _finished(own, metric))
+    runs = _finished(results.finished, metric)
     first = max((run.metrics[metric][0] for run in runs), default=np.nan)
     if np.isfinite(first) and axes.get_ylim()[1] > 10 * first > 0:
         axes.set_ylim(top=10 * first)  # a run that diverges would flatten all others
@@ -133,7 +127,7 @@ def _scale_values(axes: Axes, results: Results, metric: str) -> None:
 
 
 def _label_ticks(axis: Axis, text: Formatter | Callable[[float, float], str]) -> None:
-    """Label enough ticks of a logarithmic axis, also if it has less than two powers of ten."""
+    """Label enough ticks of a logarithmic axis, even if it spans less than two decades."""
     low, high = axis.get_view_interval()
     if high < 100 * low:
         axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 4 * low else AutoLocator())
@@ -142,7 +136,7 @@ def _label_ticks(axis: Axis, text: Formatter | Callable[[float, float], str]) ->
 
 
 def _power_of_ten(value: float, _: float) -> str:
-    """Format a number such as 10⁻⁵; matplotlib's own formatter needs the parser of formulas."""
+    """Format a number such as 10⁻⁵; matplotlib's formatter would require math parsing."""
     mantissa, _e, exponent = f"{value:g}".partition("e")
     if not exponent:
         return mantissa
@@ -154,8 +148,8 @@ def _label(axes: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str) -
     ends, dashes = [], []
     for index, (name, runs) in enumerate(curves.items()):
         if finished := _finished(runs, metric):
-            colour, dash = _style(index)
-            ends.append((float(np.mean([run.final[metric] for run in finished])), name, colour))
+            color, dash = _style(index)
+            ends.append((float(np.mean([run.final[metric] for run in finished])), name, color))
             dashes.append(dash)
     label_ends(axes, ends, dashes if len(curves) > 1 else ())
 
@@ -165,13 +159,13 @@ def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
 
 
 def _style(index: int) -> tuple[str, object]:
-    """Colour and dashes of a curve; neighbours differ in both."""
-    turn = index // 12  # after which colours and dashes would repeat together
-    return COLOURS[index % len(COLOURS)], _DASHES[(index + turn) % len(_DASHES)]
+    """The color and line style of a curve; adjacent curves differ in both."""
+    turn = index // 12  # the combinations would otherwise repeat after 12 curves
+    return COLORS[index % len(COLORS)], _DASHES[(index + turn) % len(_DASHES)]
 
 
 def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, np.ndarray]:
-    """Points that all runs reach, and the metric of each run there."""
+    """The x values that all runs reach, and each run's metric interpolated at them."""
     axes = [np.asarray(run.axis(kind), float) for run in runs]
     last = min(axis[-1] for axis in axes)
     x = np.append(axes[0][axes[0] < last], last)
@@ -182,17 +176,14 @@ def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarr
 
 
 def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
-    """Draw the means of a table as shades, the best ones dark.
-
-    With two axes down the table there is a panel for each label of the first.
-    """
+    """Draw a table's means as a heat map (best is darkest); a second row axis adds panels."""
     panels: dict[str, dict[str, Mapping[str, Cell]]] = {}
     for labels, row in cells.table.items():
         title, name = (labels[0], ", ".join(labels[1:])) if len(labels) > 1 else ("", labels[0])
         panels.setdefault(title, {})[name] = row
     columns = [fill(column, 16) for column in cells.columns]
     longest = max(len(line) for column in columns for line in column.splitlines())
-    is_dense = len(columns) > 8  # many columns have small cells and upright labels
+    is_dense = len(columns) > 8  # then use small cells and vertical labels
     width = 0.42 if is_dense else max(1.0, 0.2 + 0.08 * longest)
     row_height, title_height = 0.25 if is_dense else 0.4, 0.3
     height = row_height * len(cells.table) + title_height * (len(panels) - 1)
@@ -214,16 +205,16 @@ def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
             axes.spines[:].set_visible(False)
             for y, row in enumerate(panel.values()):
                 for x, (column, cell) in enumerate(row.items()):
-                    colour = "#FFFFFF" if own[y, x] > 0.6 else "#333333"
+                    color = "#FFFFFF" if own[y, x] > 0.6 else "#333333"
                     text = "failed" if cell.failure else formats[column](cell.mean)
                     size = 7 if is_dense else None
                     text = text[1:] if is_dense and text.startswith("0.") else text
-                    axes.text(x, y, text, ha="center", va="center", color=colour, fontsize=size)
+                    axes.text(x, y, text, ha="center", va="center", color=color, fontsize=size)
     return figure
 
 
 def _shades(cells: Cells) -> np.ndarray:
-    """By row and column, from 0 for the worst mean to 1 for the best; NaN where there is none."""
+    """The shade of each cell, from 0 for the worst mean to 1 for the best; NaN if missing."""
     means = np.array([[cell.mean for cell in row.values()] for row in cells.table.values()])
     largest_is_best = cells.largest_is_best(cells.columns[0])
     values = means if largest_is_best else np.log(np.maximum(means, 1e-300))
@@ -235,10 +226,9 @@ def _shades(cells: Cells) -> np.ndarray:
 
 
 def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
-    """Draw the means of a table with their errors, and the value of each seed.
+    """Plot a table's means with error bars and per-seed values, in one panel per column.
 
-    There is a panel for each column. Accuracies are scaled such that halving the errors is about
-    the same distance everywhere.
+    Accuracies use a logit scale, on which halving the error rate is about the same step everywhere.
     """
     rows = [", ".join(labels) for labels in cells.table]
     size = (4.0 * len(cells.columns), 0.5 + 0.26 * len(rows))
@@ -272,7 +262,7 @@ def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
     return figure
 
 
-def draw_traffic(path: Path | None, results: Results) -> StyledFigure:
+def draw_traffic(path: Path | None, results: StudyResults) -> StyledFigure:
     """Draw the bytes per round and device as bars, in a panel for each direction."""
     bars = {}
     for labels, runs in results.runs.items():
@@ -292,14 +282,14 @@ def draw_traffic(path: Path | None, results: Results) -> StyledFigure:
 
 
 def _draw_bars(axes: Axes, bars: Sequence[Sequence[RunResult]], way: str) -> None:
-    """Draw a bar for the runs of each variant, divided into what the layers add."""
+    """Draw one bar per variant, stacked by the bytes that each layer adds."""
     counted = [run.bytes[way] for runs in bars for run in runs]
     layers = [layer for layer in LAYERS if all(layer in counts for counts in counted)]
     below = np.zeros(len(bars))
     for layer in layers:
-        label, colour = LAYERS[layer]
+        label, color = LAYERS[layer]
         counts = [per_round([run.bytes[way][layer] for run in runs], runs) for runs in bars]
-        axes.barh(range(len(bars)), counts - below, 0.66, left=below, color=colour, label=label)
+        axes.barh(range(len(bars)), counts - below, 0.66, left=below, color=color, label=label)
         below = np.array(counts)
     for row, end in enumerate(below):
         text = f"{end:,.0f}"

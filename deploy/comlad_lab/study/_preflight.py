@@ -1,49 +1,43 @@
-"""Find the mistakes of a study that only its data shows, before any run."""
+"""Before any run starts, find the mistakes in a study that only loading its data reveals."""
 
 import json
 from collections.abc import Iterable, Iterator
 
-from comlad.config import invalid, is_reference
+from comlad.config import is_reference
 from comlad.engine import initial_state
 from comlad.errors import ConfigError, describe_exception
 from comlad.runs import evaluate_model
-from comlad_lab.study._file import Study
+from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._workers import Job
 
 
 class Preflight:
-    """Loads the data of runs without running them, once for all that differ in the attack only."""
+    """Loads the data of runs without training, once for all runs that differ only in the attack."""
 
     def __init__(self) -> None:
         self._tried: dict[str, tuple[list[str], str | None]] = {}
 
     def failure(self, job: Job) -> str | None:
-        """The reason why a run cannot begin; None if it can."""
+        """The reason why a run cannot start; None if it can."""
         return self._try(job)[1]
 
     def check_values(self, study: Study, jobs: Iterable[Job], found: Iterable[RunResult]) -> None:
-        """Raise ConfigError if the study names a value that no run will have.
-
-        Args:
-            jobs: Its runs.
-            found: The results of those that are finished.
-        """
+        """Raise ConfigError if the study names a metric that no finished or planned run has."""
         totals = RunResult().totals
         metrics = dict.fromkeys(name for run in found for name in run.metrics)
         wanted = [(key, name) for key, name in _named_values(study) if name not in totals]
-        # One of each data: a misspelt name would otherwise load that of every run.
+        # Try one job per dataset; otherwise a misspelled name would load the data of every run.
         keys = "problem", "evaluation"
         for job in {str([job.tables.get(key) for key in keys]): job for job in jobs}.values():
             if all(name in metrics for _, name in wanted):
                 return
             metrics |= dict.fromkeys(self._try(job)[0])
-        for key, name in wanted:
-            if metrics and name not in metrics:  # without any, the runs say why they fail
-                raise invalid(key, name, f"must be one of {', '.join([*metrics, *totals])}")
+        for key, name in wanted if metrics else ():  # without metrics, the runs report their errors
+            require_known(key, name, [*metrics, *totals])
 
     def _try(self, job: Job) -> tuple[list[str], str | None]:
-        """The names of a run's metrics, or the reason why it cannot begin."""
+        """The names of a run's metrics, or the reason why it cannot start."""
         tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
         if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in self._tried:
             try:
@@ -53,21 +47,20 @@ class Preflight:
                 self._tried[key] = [*names, *later], None
             except ConfigError as error:
                 self._tried[key] = [], str(error)
-            except Exception as error:  # of a problem of one's own
+            except Exception as error:  # for example from a custom problem
                 self._tried[key] = [], describe_exception(error)
         return self._tried[key]
 
 
 def _named_values(study: Study) -> Iterator[tuple[str, str]]:
-    """The key and the name of each value that the runs must have, except the loss."""
+    """The key and name of each value that the runs must provide, except the loss."""
     named = [("curves", name) for name in study.curves]
-    if study.tune is not None and study.tune.by is not None:
-        named.append(("tune by", study.tune.by))
-    if study.search is not None and study.search.by is not None:
-        named.append(("search by", study.search.by))
+    for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
+        if options is not None and options.by is not None:
+            named.append((key, options.by))
     for table in study.tables:
         if isinstance(table.value, str):
             named.append(("[table] value", table.value))
-        else:  # a list has the accuracy only if there is one
+        else:  # in a list, accuracy is optional
             named += [("[table] value", name) for name in table.value or () if name != "accuracy"]
     return ((key, name) for key, name in named if name != "loss" and not is_reference(name))

@@ -1,90 +1,57 @@
-"""Write the results of a study: tables, figures, all numbers, and a page that shows them."""
+"""Write and print the report of a study: tables, figures, raw results and a Markdown page."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from rich.console import Console
 
-from comlad.config import require
 from comlad_deploy.files import to_csv, write_text
 from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
+from comlad_lab.study import _plots as plots
+from comlad_lab.study import _result_tables as tables
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._claims import Verdict, judge
-from comlad_lab.study._grid import Results
-from comlad_lab.study._plots import (
-    MOST_CURVES,
-    draw_curves,
-    draw_heat_map,
-    draw_points,
-    draw_traffic,
-)
-from comlad_lab.study._result_tables import (
-    caption,
-    cells_rows,
-    claims_table,
-    results_rows,
-    search_rows,
-    search_table,
-    study_table,
-    to_latex,
-    traffic_table,
-    tuning_caption,
-    tuning_table,
-    value_name,
-)
+from comlad_lab.study._claims import judge
+from comlad_lab.study._file import require_known
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import to_json
 from comlad_lab.study._tuning import Choices
 from comlad_lab.study._workers import Job
+from comlad_lab.tables import Table
 from comlad_server.result_files import versions
 
 
-@dataclass(frozen=True, slots=True)
-class _Section:
-    """A table on the page, with its figure."""
-
-    cells: Cells
-    figure: str = ""
-
-
 class Report:
-    """The results of a study, ready to be written and printed.
+    """The report of a study; `command` is the command line that reproduces it."""
 
-    Args:
-        results: The results.
-        command: The command that gave them, for the page.
-    """
-
-    def __init__(self, results: Results, command: str = "") -> None:
+    def __init__(self, results: StudyResults, command: str = "") -> None:
         self.results, self._command = results, command
-        self.verdicts: Sequence[Verdict] = judge(results)
+        self.verdicts = judge(results)
         self._choices = None if results.tuning is None else Choices(results.tuning)
-        self._sections = []
+        # The cells of each table, and the file name of its figure (empty if it has none).
+        self._tables: dict[Cells, str] = {}
         for number, options in enumerate(results.study.tables, 1):
-            cells = Cells(results, options)
-            name = "points" if options.form == "points" else "heatmap"
-            name += ".png" if number == 1 else f"-{number}.png"
-            drawn = cells.across is not None and bool(cells.rows) and options.form != "table"
-            drawn |= options.form == "points"
-            self._sections.append(_Section(cells, name if drawn else ""))
+            cells, suffix = Cells(results, options), ".png" if number == 1 else f"-{number}.png"
+            is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
+            name = "points" if options.form == "points" else "heatmap" if is_grid else ""
+            self._tables[cells] = name and name + suffix
 
     def write(self, out: Path) -> None:
-        """Write all files to a directory."""
         study = self.results.study
-        tables = [study_table(section.cells, _bold).to_markdown() for section in self._sections]
-        write_text(out / "table.md", "\n\n".join(tables) + "\n")
+        markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
+        write_text(out / "table.md", "\n\n".join(markdown) + "\n")
         write_text(out / "table.tex", self.latex())
         write_text(out / "table.csv", to_csv(self.cell_rows()))
-        write_text(out / "results.csv", to_csv(self.run_rows()))
+        write_text(out / "results.csv", to_csv(tables.results_rows(self.results)))
         write_text(out / "results.json", json.dumps(self.to_json()) + "\n")
         if self.results.tuning is not None:
-            write_text(out / "tuning.csv", to_csv(results_rows(self.results.tuning)))
+            write_text(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
         if self.results.trials:
-            write_text(out / "search.csv", to_csv(search_rows(self.results)))
+            write_text(out / "search.csv", to_csv(tables.search_rows(self.results)))
         for name, draw in self.figures().items():
             draw(out / name)
             if study.pdf:
@@ -92,38 +59,31 @@ class Report:
         write_text(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:
-        """The tables for a paper."""
-        return "\n".join(to_latex(section.cells) for section in self._sections)
+        return "\n".join(map(tables.to_latex, self._tables))
 
     def cell_rows(self) -> Iterator[dict[str, Any]]:
-        """A row for each cell of the tables."""
-        return (row for section in self._sections for row in cells_rows(section.cells))
+        return (row for cells in self._tables for row in tables.cells_rows(cells))
 
     def run_rows(self) -> Iterator[dict[str, Any]]:
-        """A row for each run."""
-        return results_rows(self.results)
+        return tables.results_rows(self.results)
 
     def figures(self) -> dict[str, Callable[[Path | None], StyledFigure]]:
         """The function that draws each figure, by its file name."""
         figures: dict[str, Callable[[Path | None], StyledFigure]] = {}
-        for section in self._sections:
-            if section.figure:
-                draw = draw_points if section.cells.options.form == "points" else draw_heat_map
-                figures[section.figure] = partial(draw, cells=section.cells)
-        curves = partial(draw_curves, results=self.results, across=self._panels())
+        for cells, name in self._tables.items():
+            if name:
+                draw = plots.draw_points if cells.options.form == "points" else plots.draw_heat_map
+                figures[name] = partial(draw, cells=cells)
+        curves = partial(plots.draw_curves, results=self.results, across=self._panels())
         figures |= {name: partial(curves, metric=metric) for name, metric in self._curves().items()}
         if self.results.study.engine == "processes" and self.results.finished:
-            figures["bytes.png"] = partial(draw_traffic, results=self.results)
+            figures["bytes.png"] = partial(plots.draw_traffic, results=self.results)
         if self.results.study.histogram and self.results.finished:
             figures["classes.png"] = lambda path: draw_histograms(path, _classes(self.results))
         return figures
 
     def to_json(self, curves: bool = True) -> dict[str, Any]:
-        """All results.
-
-        Args:
-            curves: Whether to include the values at each evaluation, and not only the last ones.
-        """
+        """The contents of results.json; without `curves`, only the last evaluation of each run."""
         study = self.results.study
         choices = {} if self._choices is None else self._choices.methods
         return {
@@ -135,91 +95,77 @@ class Report:
             "chosen_at_end": [", ".join(to) for to, choice in choices.items() if choice.is_at_end],
             "claims": [verdict.to_json() for verdict in self.verdicts],
             "runs": [
-                {
-                    "labels": dict(zip(study.axes, labels, strict=True)),
-                    "seed": seed,
-                    **to_json(run, curves),
-                }
-                for labels, runs in self.results.runs.items()
-                for seed, run in zip(study.seeds, runs, strict=True)
+                {"labels": labels, "seed": seed, **to_json(run, curves)}
+                for labels, seed, run in self.results.all_runs()
             ],
             "versions": {**versions(), "numpy": np.__version__},
         }
 
     def page(self, level: int = 1, directory: str = "") -> str:
-        """The page in Markdown.
-
-        Args:
-            level: Of its heading.
-            directory: Where the figures are, relative to the page, with a slash.
-        """
+        """The report in Markdown, given its heading level and the prefix of its figure paths."""
         study = self.results.study
-        lines = [f"{'#' * level} {study.title or study.name}", ""]
-        if study.text:
-            lines += [study.text.strip(), ""]
+        blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
         if self.verdicts:
-            lines += [*self._claims(), ""]
-        for section in self._sections:
-            lines += _section(section, directory)
-        if self._choices is not None:
-            table = tuning_table(self._choices, _bold)
-            lines += [table.to_markdown(), "", tuning_caption(self._choices), ""]
-        if "classes.png" in self.figures():
-            lines += [f"![Samples of each device by class]({directory}classes.png)", ""]
-        if self.results.trials:
-            title = f"**The attacks chosen, of {len(self.results.trials):,} tried on other seeds**"
-            lines += [title, "", search_table(self.results).to_markdown(), ""]
-        for figure, metric in self._curves().items():
-            lines += [f"![{value_name(metric)} over rounds and bytes]({directory}{figure})", ""]
-        if study.engine == "processes":
-            lines += [
-                "Bytes per round and device:",
-                "",
-                traffic_table(self.results).to_markdown(),
-                "",
-            ]
-            lines += [f"![Bytes per round and device, by layer]({directory}bytes.png)", ""]
+            blocks += [self._held, tables.claims_table(self.verdicts).to_markdown()]
+        if reasons := [
+            f"- *{v.claim.text}*: {' '.join(v.reasons)}" for v in self.verdicts if v.reasons
+        ]:
+            blocks += ["Why some claims do not hold:", "\n".join(reasons)]
+        for cells, figure in self._tables.items():
+            blocks.append(cells.options.title and _bold(cells.options.title))
+            if cells.options.form != "heat map":
+                blocks.append(tables.study_table(cells, _bold).to_markdown())
+            blocks.append(figure and f"![Plot of the table]({directory}{figure})")
+            blocks.append(tables.caption(cells))
+        for table, caption in self._further_tables(_bold):
+            blocks += [table.to_markdown(), caption]
+        titles = {
+            "classes.png": "Class distribution of each device",
+            **{name: f"{tables.value_name(x)} curves" for name, x in self._curves().items()},
+            "bytes.png": "Bytes per round and device, by layer",
+        }
+        blocks += [f"![{titles[x]}]({directory}{x})" for x in self.figures() if x in titles]
         if failures := list(self.failures()):
-            lines += ["Runs that failed:", "", *failures, ""]
+            blocks += ["Failed runs:", "\n".join(failures)]
         used = ", ".join(f"{name} {version}" for name, version in versions().items())
         origin = f"`{self._command}`: " if self._command else ""
-        count = len(self.results.runs) * len(study.seeds)
-        lines.append(f"{origin}{count} runs; {used}.")
-        return "\n".join([*lines, ""])
+        blocks.append(f"{origin}{len(self.results.runs) * len(study.seeds)} runs; {used}.\n")
+        return "\n\n".join(filter(None, blocks))
 
     def print(self, out: Path) -> None:
-        """Print the tables, why runs failed, the claims, and where the files are."""
-        from rich.console import Console
-
-        console = Console(highlight=False)
-        for section in self._sections:
-            if section.cells.options.form == "heat map":
-                continue
-            study_table(section.cells, lambda text: f"{text} *").print(console)
-            text = caption(section.cells).replace("Bold", "*")
-            console.print(f"\n{text}\n", markup=False, style="dim")
-        if self._choices is not None:
-            tuning_table(self._choices).print(console)
-            console.print(f"\n{tuning_caption(self._choices)}\n", markup=False, style="dim")
-        if self.results.trials:
-            search_table(self.results).print(console)
-            console.print(
-                "\nThe attacks chosen; search.csv has all that were tried.\n", style="dim"
-            )
-        if self.results.study.engine == "processes":
-            traffic_table(self.results).print(console)
-            console.print("\nBytes per round and device.\n", style="dim")
+        """Print the tables, the failed runs, the claims and the output directory."""
+        console = Console(highlight=False, markup=False)
+        shown = [
+            (tables.study_table(cells, lambda text: f"{text} *"), tables.caption(cells, "*"))
+            for cells in self._tables
+            if cells.options.form != "heat map"
+        ]
+        for table, caption in (*shown, *self._further_tables(str)):
+            table.print(console)
+            console.print(f"\n{caption}\n", style="dim")
         if failures := list(self.failures()):
-            console.print("Runs that failed:", *failures, "", sep="\n", markup=False)
+            console.print("Failed runs:", *failures, "", sep="\n")
         for verdict in self.verdicts:
-            word = "holds" if verdict.holds else "FAILS"
-            console.print(f"{word}  {verdict.claim.text}", markup=False)
+            console.print(f"{'holds' if verdict.holds else 'FAILS'}  {verdict.claim.text}")
             if not verdict.holds:
                 for text in (verdict.measured, *verdict.reasons):
-                    console.print(f"       {text}", markup=False)
+                    console.print(f"       {text}")
         if self.verdicts:
             print(f"{self._held}\n")
         print(f"results in {out}")
+
+    def _further_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
+        """The tables of tuning, attack search and traffic, each with its caption."""
+        if self._choices is not None:
+            yield (
+                tables.tuning_table(self._choices, emphasize),
+                tables.tuning_caption(self._choices),
+            )
+        if count := len(self.results.trials):
+            caption = f"The strongest of {count:,} attacks tried on separate seeds; see search.csv."
+            yield tables.search_table(self.results), caption
+        if self.results.study.engine == "processes":
+            yield tables.traffic_table(self.results), "Bytes per round and device."
 
     @property
     def _held(self) -> str:
@@ -227,69 +173,41 @@ class Report:
         return f"{held} of {len(self.verdicts)} claims hold."
 
     def failures(self) -> Iterator[str]:
-        """A line for each reason, with the variants and seeds that it stopped."""
+        """One line per failure message, with the affected variants and seeds."""
         reasons: dict[str, dict[str, list[str]]] = {}
-        for labels, runs in self.results.runs.items():
-            for seed, run in zip(self.results.study.seeds, runs, strict=True):
-                if run.failure is not None:
-                    variants = reasons.setdefault(run.failure, {})
-                    variants.setdefault(", ".join(labels), []).append(str(seed))
+        for labels, seed, run in self.results.all_runs():
+            if run.failure is not None:
+                variants = reasons.setdefault(run.failure, {})
+                variants.setdefault(", ".join(labels.values()), []).append(str(seed))
         for reason, variants in reasons.items():
             failed = [f"{name} (seed {', '.join(own)})".strip() for name, own in variants.items()]
             yield f"- {'; '.join(failed)}: {reason}"
 
     def _curves(self) -> Mapping[str, str]:
-        """The metric of each figure of curves, by file name.
-
-        None if they would be too many, or if the tables are drawn as points instead.
-        """
-        if all(section.cells.options.form == "points" for section in self._sections):
+        """The metric of each curve plot by file name; empty if there would be too many curves."""
+        if all(cells.options.form == "points" for cells in self._tables):
             return {}
         panels = 1 if (axis := self._panels()) is None else len(self.results.study.axes[axis])
-        if len(self.results.runs) > MOST_CURVES * panels:
+        if len(self.results.runs) > plots.MOST_CURVES * panels:
             return {}
-        shown = [value for section in self._sections for value in section.cells.values]
+        shown = [value for cells in self._tables for value in cells.values]
         known = self.results.metrics
         for metric in self.results.study.curves if known else ():
-            require(metric in known, "curves", metric, f"must be one of {', '.join(known)}")
+            require_known("curves", metric, known)
         metrics = self.results.study.curves or shown
         metrics = [m for m in dict.fromkeys(metrics) if m in known]
         first, *others = metrics or [self.results.default_metric]
         return {"curves.png": first, **{f"curves-{metric}.png": metric for metric in others}}
 
     def _panels(self) -> str | None:
-        """The axis with a row of panels for each label."""
-        across = self._sections[0].cells.across
+        """The axis whose labels each get a row of panels."""
+        across = next(iter(self._tables)).across
         axes = list(self.results.study.axes)
         return across or (axes[0] if len(axes) > 1 else None)
 
-    def _claims(self) -> Iterator[str]:
-        yield f"{self._held}\n"
-        yield claims_table(self.verdicts).to_markdown()
-        failed = [verdict for verdict in self.verdicts if verdict.reasons]
-        if failed:
-            yield "\nExplanations of claims that do not hold:\n"
-        for verdict in failed:
-            yield f"- *{verdict.claim.text}*: {' '.join(verdict.reasons)}"
 
-
-def _section(section: _Section, directory: str) -> Iterator[str]:
-    """The lines of a table on the page."""
-    cells = section.cells
-    if cells.options.title:
-        yield f"**{cells.options.title}**\n"
-    if cells.options.form != "heat map":
-        yield f"{study_table(cells, _bold).to_markdown()}\n"
-    if section.figure:
-        drawn = (
-            f"points with {cells.options.error}s" if cells.options.form == "points" else "colours"
-        )
-        yield f"![The table as {drawn}]({directory}{section.figure})\n"
-    yield f"{caption(cells)}\n"
-
-
-def _classes(results: Results) -> dict[str, ClassCounts | None]:
-    """The classes with the first seed, by the labels of the axes that vary [problem]."""
+def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
+    """The class counts for the first seed, by the labels of the axes that change [problem]."""
     study, panels = results.study, {}
     axes = [axis for axis, of in study.axes.items() if any("problem" in x for x in of.values())]
     for variant in study.variants():

@@ -1,4 +1,4 @@
-"""The tables of a study as text, Markdown, LaTeX and CSV, and its results with a line per run."""
+"""Build the tables of a study, their captions, and the rows of its CSV files."""
 
 import math
 import unicodedata
@@ -9,10 +9,10 @@ import numpy as np
 
 from comlad.config import is_reference, loaded_function
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
-from comlad_lab.study._claims import Verdict
+from comlad_lab.study._claims import ClaimResult
 from comlad_lab.study._digits import NumberFormat, column_format, value_format
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
@@ -21,60 +21,50 @@ from comlad_lab.text import readable_bytes
 _LAYERS = ("payload", "message", "tcp", "link")
 _OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
 
-# Not braces and backslashes, of which `to_latex` makes commands.
+# Braces and backslashes are not escaped, because `to_latex` inserts commands first.
 _LATEX = str.maketrans(
     {character: f"\\{character}" for character in "%&#_$"}
     | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
     | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
     | {x: f"$\\{unicodedata.name(x).split()[-1].lower()}$" for x in "αβγδεζηθκμνξπρστφχψω"}
-    | {"λ": r"$\lambda$"}  # Unicode calls it lamda
+    | {"λ": r"$\lambda$"}  # Unicode spells it "lamda"
 )
 
 
-def study_table(cells: Cells, emphasise: Callable[[str], str] = str) -> Table:
-    """A table of the study.
-
-    Args:
-        cells: Its cells.
-        emphasise: Marks the best cells.
-    """
+def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
+    """Format the cells as a table; `emphasize` marks the best ones."""
     columns = [column if cells.across else value_name(column) for column in cells.columns]
     formats = {column: column_format(cells, column) for column in cells.columns}
     lines = [
-        [*labels, *(_text(cells, formats[column], cell, emphasise) for column, cell in row.items())]
+        [*labels, *(_text(cells, formats[column], cell, emphasize) for column, cell in row.items())]
         for labels, row in cells.table.items()
     ]
     return Table([*cells.rows, *columns], lines, text_columns=max(len(cells.rows), 1))
 
 
 def value_name(value: str) -> str:
-    """The name of a value: of a function its own."""
+    """The display name of a metric or function."""
     return (value.rpartition(":")[2] if is_reference(value) else value).replace("_", " ")
 
 
-def caption(cells: Cells) -> str:
-    """Describe the numbers and the marks of the table."""
+def caption(cells: Cells, mark: str = "Bold") -> str:
+    """Explain the numbers in a table, and the mark of its best cells."""
     options, count = cells.options, len(cells.results.study.seeds)
     text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
-    if count == 1:
-        text += ", with one seed. Bold: the best."
-    else:
-        whose = "its" if options.error == "standard error" else "their"
-        text += (
-            f": mean of {count} seeds ± {whose} {options.error}. Bold: the best mean of a column."
-        )
+    text += f": mean ± {options.error} over {count} seeds." if count > 1 else ", for a single seed."
+    text += f" {mark}: best in its column."
     if count >= TESTED_SEEDS:
-        text += " †: not significantly different from it (paired t-test, p ≥ 0.05)."
+        text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
     if "saving" in cells.values:
-        text += " Saving: the bytes of a dense float32 vector, divided by the payload's."
+        text += " Saving: the size of a dense float32 vector divided by the payload size."
     sends_float64 = any(run.totals["payload_bits"] > 48 for run in cells.results.finished)
     if sends_float64 and (cells.at == "bytes" or "uplink_bytes" in cells.values):
-        text += " Dense float64 vectors have twice the bytes of float32, the usual baseline."
+        text += " Dense float64 vectors are twice as large as float32, the usual baseline."
     return text
 
 
-def search_table(results: Results) -> Table:
-    """The attacks that `search` has chosen for each method."""
+def search_table(results: StudyResults) -> Table:
+    """The attacks that `search` chose for each method."""
     rows: dict[tuple[str, ...], dict[str, str]] = {}
     for trial in results.trials:
         for label in trial.chosen_as:
@@ -86,8 +76,8 @@ def search_table(results: Results) -> Table:
     return Table(columns, lines, len(columns))
 
 
-def search_rows(results: Results) -> Iterator[dict[str, Any]]:
-    """The rows of search.csv: each attack that was tried."""
+def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
+    """The rows of search.csv, one per attack that was tried."""
     for trial in results.trials:
         yield {
             **trial.method,
@@ -99,8 +89,8 @@ def search_rows(results: Results) -> Iterator[dict[str, Any]]:
         }
 
 
-def tuning_table(choices: Choices, emphasise: Callable[[str], str] = str) -> Table:
-    """The value of each method with each label of the tuned axis, and the label chosen."""
+def tuning_table(choices: Choices, emphasize: Callable[[str], str] = str) -> Table:
+    """The score of each method for each label of the tuned axis, and the chosen label."""
     scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
     text = value_format(choices.cells, choices.cells.columns[0], scores)
     rows = [
@@ -108,7 +98,7 @@ def tuning_table(choices: Choices, emphasise: Callable[[str], str] = str) -> Tab
             *method,
             choice.label + (" (end of the grid)" if choice.is_at_end else ""),
             *(
-                emphasise(text(score)) if label == choice.label else text(score)
+                emphasize(text(score)) if label == choice.label else text(score)
                 for label, score in choice.scores.items()
             ),
         ]
@@ -119,39 +109,38 @@ def tuning_table(choices: Choices, emphasise: Callable[[str], str] = str) -> Tab
 
 
 def tuning_caption(choices: Choices) -> str:
-    """Describe the numbers of `tuning_table`."""
     value = _quantity(choices.cells, choices.cells.values[:1]) + _over(choices.mean, choices.worst)
     seeds = ", ".join(map(str, choices.grid.study.seeds))
-    text = f"Tuning of {choices.axis}. {value}: mean of the seeds {seeds}."
+    text = f"Tuning of {choices.axis}. {value}: mean over seeds {seeds}."
     is_largest = choices.cells.largest_is_best(choices.cells.columns[0])
-    text += f" The {'largest' if is_largest else 'smallest'} is chosen."
+    text += f" The {'largest' if is_largest else 'smallest'} value is chosen."
     if ends := sum(choice.is_at_end for choice in choices.methods.values()):
-        text += f" {ends} of {len(choices.methods)} choices are at the end of the grid"
-        text += ": a value beyond it may be better."
+        text += f" {ends} of {len(choices.methods)} choices are at the end of the grid,"
+        text += " so a wider grid may give better results."
     return text
 
 
 def _over(mean: Sequence[str | None], worst: Sequence[str | None]) -> str:
-    """Name the axes that one number sums up."""
+    """Describe the axes over which a number is aggregated."""
     parts = (", mean over ", mean), (", for the worst ", worst)
     return "".join(text + " and ".join(filter(None, axes)) for text, axes in parts if any(axes))
 
 
 def _quantity(cells: Cells, values: Sequence[str]) -> str:
-    """Name values of the table, and where in a run they are taken."""
+    """Describe the values of a table and the point in a run at which they are measured."""
     options = cells.options
     *first, last = (_meaning(x) + (" in %" if cells.is_percent(x) else "") for x in values)
     value = f"{', '.join(first)} and {last}" if first else last
     value = value[:1].upper() + value[1:]
     if cells.target is not None:
         unit = "Uplink bytes" if cells.at == "bytes" else cells.at.capitalize()
-        value = f"{unit} until the {value_name(cells.values[0])} is {cells.target:.6g}"
+        value = f"{unit} until the {value_name(cells.values[0])} reaches {cells.target:.6g}"
     elif options.last:
         value += f", mean over the last {options.last:.0%} of the rounds"
     elif not all(map(is_reference, values)):
         amount = {
             "rounds": f"{cells.limit:.0f} rounds",
-            "bytes": f"{readable_bytes(cells.limit)} of uplink",
+            "bytes": f"{readable_bytes(cells.limit)} of uplink traffic",
             "seconds": f"{cells.limit:.3g} seconds",
         }
         value += f" after {amount[cells.at]}"
@@ -165,29 +154,19 @@ def _meaning(value: str) -> str:
 
 
 def to_latex(cells: Cells) -> str:
-    """The table for a paper; needs the package booktabs."""
+    """The table in LaTeX; requires the booktabs package."""
     table = study_table(cells, lambda text: f"\\textbf{{{text}}}")
     align = "l" * table.text_columns + "r" * (len(table.columns) - table.text_columns)
     head, *body = (
         " & ".join(cell.translate(_LATEX) for cell in row) + r" \\"
         for row in (table.columns, *table.rows)
     )
-    return "\n".join(
-        [
-            rf"\begin{{tabular}}{{{align}}}",
-            r"\toprule",
-            head,
-            r"\midrule",
-            *body,
-            r"\bottomrule",
-            r"\end{tabular}",
-            "",
-        ]
-    )
+    rows = [r"\toprule", head, r"\midrule", *body, r"\bottomrule"]
+    return "\n".join([rf"\begin{{tabular}}{{{align}}}", *rows, r"\end{tabular}", ""])
 
 
-def traffic_table(results: Results) -> Table:
-    """The bytes per round and device, by layer, and what the transport adds to the messages."""
+def traffic_table(results: StudyResults) -> Table:
+    """The bytes per round and device by layer, and the transport overhead."""
     rows = []
     layers = [x for x in _LAYERS if any(x in run.bytes["up"] for run in results.finished)]
     overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
@@ -203,7 +182,7 @@ def traffic_table(results: Results) -> Table:
 
 
 def per_round(counts: Sequence[int | None], runs: Sequence[RunResult]) -> float:
-    """The mean of the runs' bytes per round and device; NaN if a run has not counted them."""
+    """The mean bytes per round and device; NaN if a run did not count them."""
     shares = [
         math.nan if count is None else count / (run.rounds[-1] * run.devices)
         for count, run in zip(counts, runs, strict=True)
@@ -217,8 +196,7 @@ def _count_text(count: float) -> str:
     return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
 
 
-def claims_table(verdicts: Sequence[Verdict]) -> Table:
-    """Each claim, whether it holds, and what was measured."""
+def claims_table(verdicts: Sequence[ClaimResult]) -> Table:
     earlier = list(verdicts[0].earlier)
     rows = [
         [
@@ -234,7 +212,7 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
 
 
 def cells_rows(cells: Cells) -> Iterator[dict[str, Any]]:
-    """A row for each cell of the table."""
+    """The rows of table.csv, one per cell."""
     for labels, row in cells.table.items():
         for column, cell in row.items():
             yield {
@@ -251,24 +229,22 @@ def cells_rows(cells: Cells) -> Iterator[dict[str, Any]]:
             }
 
 
-def results_rows(results: Results) -> Iterator[dict[str, Any]]:
-    """A row for each run, with a column for each axis."""
-    study = results.study
-    for labels, runs in results.runs.items():
-        for seed, run in zip(study.seeds, runs, strict=True):
-            yield {
-                **dict(zip(study.axes, labels, strict=True)),
-                "seed": seed,
-                **{name: run.final.get(name, math.nan) for name in results.metrics},
-                "rounds": run.rounds[-1] if run.rounds else 0,
-                **run.totals,
-                "failure": run.failure or "",
-                "model_sha256": run.model_sha256,
-            }
+def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
+    """The rows of results.csv, one per run."""
+    for labels, seed, run in results.all_runs():
+        yield {
+            **labels,
+            "seed": seed,
+            **{name: run.final.get(name, math.nan) for name in results.metrics},
+            "rounds": run.rounds[-1] if run.rounds else 0,
+            **run.totals,
+            "failure": run.failure or "",
+            "model_sha256": run.model_sha256,
+        }
 
 
-def _text(cells: Cells, form: NumberFormat, cell: Cell, emphasise: Callable[[str], str]) -> str:
+def _text(cells: Cells, form: NumberFormat, cell: Cell, emphasize: Callable[[str], str]) -> str:
     text = "failed" if cell.failure else form(cell.mean, cells.error(cell))
-    text = emphasise(text) if cell.is_best else text
+    text = emphasize(text) if cell.is_best else text
     text += " †" if cell.is_within_noise else ""
     return f"{text} ({cell.worst})" if cell.worst else text

@@ -1,4 +1,4 @@
-"""Results of finished runs, and the directory where they are kept."""
+"""The result of one run of a study, and the cache of finished runs."""
 
 import json
 import math
@@ -12,41 +12,37 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import HasErrorBounds
 from comlad.config import DEVICE_ID, is_reference, loaded_function, without_directories
 from comlad.datasets import source_files
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import Experiment, Prepared, read_start, write_experiment
+from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.problems import Pretrained
 from comlad.runs import Bytes, Metrics, RunReader, Totals, metrics_from_json, model_sha256, reading
 from comlad_deploy.files import write_text
 from comlad_lab.study._file import Links
 from comlad_lab.text import devices_in_a_round
 
-# To be raised if the same experiment gives other results than before.
+# Increase this whenever the same experiment gives different results than before.
 _VERSION = 4
 
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """What a study keeps of a run: metrics, bytes and seconds at each evaluation of the model.
+    """The metrics, traffic and time of a run at each evaluation of the model.
 
     Args:
-        rounds: The number of closed rounds at each evaluation, from 0 on.
-        metrics: By name, such as "loss", the value at each evaluation; NaN if it is not finite or
-            was not measured.
-        uplink: The bytes of all devices' messages until then.
-        seconds: The time until then, without evaluations.
-        bytes: The bytes of the whole run, by direction and layer.
-        overhead: What the transport adds to the messages, by direction, as in summary.json.
-        devices: The number of devices that take part in a round.
-        bits: The payload bits that a device sends per round and model parameter, and their lower
-            bound (NaN if there is none); empty if unknown.
-        model_sha256: Of the final model, as in summary.json.
+        rounds: The number of completed rounds at each evaluation, starting at 0.
+        metrics: The values of each metric; NaN if non-finite or not measured.
+        uplink: The cumulative message bytes of all devices.
+        seconds: The cumulative training time, excluding evaluations.
+        bytes: The total bytes by direction and layer.
+        overhead: The transport overhead by direction, as in summary.json.
+        devices: The number of devices that participate in a round.
+        bits: The payload bits per round, device and model parameter, followed by their lower bound
+            (NaN if there is none); empty if unknown.
         skipped: The number of rounds without a step.
-        caught: The device and the round of each audit that has put a device out.
-        failure: Why the run ended early or did not begin; None if it did not fail.
-        warnings: Of the data and of the final model, as `comlad run` prints them.
+        failure: The reason why the run ended early or did not start.
+        caught: The device and round of each audit that excluded a device.
     """
 
     rounds: Sequence[int] = ()
@@ -65,7 +61,7 @@ class RunResult:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the run did not fail before its first round; such a failure may be passing."""
+        """False if the run failed before its first round; such runs are retried."""
         return bool(self.rounds)
 
     @property
@@ -75,7 +71,7 @@ class RunResult:
 
     @property
     def totals(self) -> Mapping[str, float]:
-        """The other numbers of the whole run, by their column in results.csv."""
+        """The totals of the whole run, by their column name in results.csv."""
         sent, bound = self.bits or (math.nan, math.nan)
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
@@ -83,14 +79,11 @@ class RunResult:
             "skipped_rounds": self.skipped,
             "payload_bits": sent,
             "payload_bits_bound": bound,
-            "saving": 32 / sent if sent else math.nan,  # beside float32, as papers count
+            "saving": 32 / sent if sent else math.nan,  # compared with float32, as in the papers
         }
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
-        """A metric at the evaluations after a part of the rounds, such as 0.8, and up to another.
-
-        Infinite where it is not finite.
-        """
+        """A metric between two fractions of the rounds; non-finite values become infinity."""
         found = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
         last = rounds[-1]
@@ -102,9 +95,9 @@ class RunResult:
         return {"rounds": self.rounds, "bytes": self.uplink, "seconds": self.seconds}[name]
 
     def value(self, metric: str, axis: str = "rounds", limit: float = math.inf) -> float:
-        """A metric at the end, or where the rounds, bytes or seconds reach a limit.
+        """A metric at the end, or interpolated where the rounds, bytes or seconds reach a limit.
 
-        Also of "uplink_bytes" and "seconds". NaN if the run failed, or has no such metric.
+        Also accepts "uplink_bytes" and "seconds". NaN if the run failed or lacks the metric.
         """
         curves = {"uplink_bytes": self.uplink, "seconds": self.seconds, **self.metrics}
         values = curves.get(metric, ())
@@ -113,24 +106,17 @@ class RunResult:
         return float(np.interp(limit, self.axis(axis), values))
 
     def reached(self, metric: str, target: float, axis: str, largest: bool) -> float:
-        """The rounds, bytes or seconds until a metric reaches a target; NaN if it does not.
-
-        Args:
-            metric: Its name.
-            target: The value to reach.
-            axis: "rounds", "bytes" or "seconds".
-            largest: Whether it is reached from below, such as an accuracy.
-        """
+        """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does."""
         sign = 1 if largest else -1
         pairs = zip(self.metrics.get(metric, ()), self.axis(axis), strict=False)
         return next((at for value, at in pairs if sign * value >= sign * target), math.nan)
 
     def until(self, rounds: float) -> "RunResult":
-        """The result as it was after so many rounds."""
+        """The result truncated to this many rounds."""
         count = sum(at <= rounds for at in self.rounds)
         return replace(
             self,
-            failure=None if count < len(self.rounds) else self.failure,  # it came later
+            failure=None if count < len(self.rounds) else self.failure,  # the failure came later
             rounds=self.rounds[:count],
             metrics={name: values[:count] for name, values in self.metrics.items()},
             uplink=self.uplink[:count],
@@ -142,10 +128,9 @@ Measure = str | Callable[[RunResult], float]
 
 
 def measure(value: Measure, run: RunResult) -> float:
-    """A number of the run: a column of results.csv, or the value of a function.
+    """Measure a run by a column of results.csv, a function, or a loaded "FILE.py:FUNCTION".
 
-    A function is given as such, or as "FILE.py:FUNCTION" if the file was loaded. Infinite if the
-    run diverged, NaN if it failed otherwise.
+    The result is infinite if the run diverged, and NaN if it failed for a different reason.
     """
     if run.failure is not None:
         losses = run.metrics.get("loss", ())
@@ -157,45 +142,37 @@ def measure(value: Measure, run: RunResult) -> float:
     try:
         return float(loaded_function(value)(run))
     except Exception as error:
-        raise ConfigError(f"{value} failed: {describe_exception(error)}") from error
+        raise ConfigError(f"{value} failed: {describe_exception(error)}", code="failed") from error
 
 
 class Store:
-    """The results of finished runs, one file each, so that no run is computed twice.
-
-    Args:
-        directory: Where the files are. Several processes may share it.
-    """
+    """A cache with one file per finished run. Several processes may share the directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def create(self) -> None:
-        """Create the directory; raises ConfigError if that fails."""
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"--out: {self._directory} cannot be written ({error})") from error
+            message = f"--out: cannot create {self._directory} ({error.strerror})"
+            raise ConfigError(message, key="--out", code="unwritable") from error
 
     def load(self, key: str) -> RunResult | None:
-        """The result of the run with this key; None if there is none."""
         try:
-            content = json.loads(self._path(key).read_text("utf-8"))
-            return _from_json(content["result"])
+            table = json.loads((self._directory / f"{key}.json").read_text("utf-8"))["result"]
+            metrics = {name: [*map(_number, values)] for name, values in table["metrics"].items()}
+            return RunResult(**table | {"metrics": metrics, "bits": [*map(_number, table["bits"])]})
         except (OSError, ValueError, TypeError, KeyError):  # missing or incomplete
             return None
 
     def save(self, key: str, experiment: Mapping[str, Any], result: RunResult) -> None:
-        """Keep a result, beside the experiment that gave it."""
         content = {"experiment": experiment, "result": to_json(result)}
-        write_text(self._path(key), json.dumps(content) + "\n")
-
-    def _path(self, key: str) -> Path:
-        return self._directory / f"{key}.json"
+        write_text(self._directory / f"{key}.json", json.dumps(content) + "\n")
 
 
 def file_sha256(path: Path) -> str:
-    """The digest of a file; empty if it cannot be read, which the run then reports."""
+    """The digest of a file; empty if it is unreadable, in which case the run reports the error."""
     with suppress(OSError), path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()
     return ""
@@ -208,15 +185,12 @@ def result_key(
     data: str | None = None,
     digest_of: Callable[[Path], str] = file_sha256,
 ) -> str:
-    """The key of a run: a digest of all that decides its result.
+    """The cache key of a run: a digest of everything that determines its result.
 
-    That is the experiment without its name, the contents of its Python files, data files and
-    initial model, and the version of results. Seconds depend on the engine and its links, too.
-
-    Raises:
-        ConfigError: Two of the Python files have the same name, or `start_from` has no model.
+    It covers the experiment (except its name), the contents of its Python files, data files and
+    initial model, and the engine and links, which affect the measured time.
     """
-    if isinstance(experiment.problem, Pretrained):  # with the digest of its files
+    if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
     tables = write_experiment(experiment)
     del tables["name"]
@@ -235,7 +209,7 @@ def result_key(
 
 
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
-    """The files of the devices' own data, and those of [problem] that are no Python files."""
+    """The device data files and the data files named in [problem]."""
     named = [problem.get(key) for key in ("data", "test", "arrays")]
     sources = [x for x in named if isinstance(x, str) and x != "devices" and not is_reference(x)]
     sources = [
@@ -246,35 +220,28 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
     return [path for source in sources for path in source_files(source)]
 
 
-class Evaluation(NamedTuple):
-    """One point of the curves of a `RunResult`."""
-
+class CurvePoint(NamedTuple):
     rounds: int
     metrics: Metrics
     uplink: int
     seconds: float
 
     @classmethod
-    def of(cls, totals: Totals) -> "Evaluation":
-        """The point after the last round of these totals."""
+    def of(cls, totals: Totals) -> "CurvePoint":
         return cls(totals.rounds, totals.metrics, totals.bytes["up"]["message"], totals.seconds)
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
-    """The experiment and the result of a run that `comlad run` left in a directory.
-
-    Raises:
-        ConfigError: It has no results.
-    """
+    """Read the experiment and the result from an output directory of `comlad run`."""
     run = RunReader(directory)
-    evaluations = [Evaluation.of(run.totals) for record in run.read() if record.metrics]
+    evaluations = [CurvePoint.of(run.totals) for record in run.read() if record.metrics]
     with reading(directory / "summary.json"):
         return run.ended()["experiment"], result_of(run.ended(), evaluations)
 
 
-def result_of(summary: Mapping[str, Any], evaluations: Sequence[Evaluation]) -> RunResult:
-    """The result of a run from the contents of summary.json and the evaluations after rounds."""
-    initial = Evaluation(0, metrics_from_json(summary["initial"]), 0, 0.0)
+def result_of(summary: Mapping[str, Any], evaluations: Sequence[CurvePoint]) -> RunResult:
+    """Build a result from the contents of summary.json and the evaluations during training."""
+    initial = CurvePoint(0, metrics_from_json(summary["initial"]), 0, 0.0)
     rounds, metrics, uplink, seconds = map(list, zip(initial, *evaluations, strict=True))
     findings = summary["audit"]["caught"] if "audit" in summary else ()
     return RunResult(
@@ -293,47 +260,17 @@ def result_of(summary: Mapping[str, Any], evaluations: Sequence[Evaluation]) -> 
     )
 
 
-def payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
-    """`bits` of the result: per model parameter, even if the code makes vectors longer."""
-    if result.failure is not None:  # then the last evaluation is not the last round
-        return ()
-    dimension, compressor = prepared.objective.dimension, prepared.experiment.compressor
-    sent = 8 * result.bytes["up"]["payload"] / (result.rounds[-1] * result.devices)
-    bound = (
-        compressor.payload_bits(prepared.width)
-        if isinstance(compressor, HasErrorBounds)
-        else math.nan
-    )
-    return sent / dimension, bound / dimension
-
-
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
-    """The result with null for numbers that are not finite, which JSON lacks.
-
-    Args:
-        result: The result.
-        curves: Whether to include all evaluations, and not only the last one.
-    """
-    if not curves and result.has_begun:
-        result = replace(
-            result,
-            rounds=result.rounds[-1:],
-            metrics={name: values[-1:] for name, values in result.metrics.items()},
-            uplink=result.uplink[-1:],
-            seconds=result.seconds[-1:],
-        )
+    """The result as JSON, with null for non-finite numbers; `curves` keeps all evaluations."""
+    kept = slice(None) if curves else slice(-1, None)
     table = {each.name: getattr(result, each.name) for each in fields(result)}
-    table["metrics"] = {name: _finite(values) for name, values in result.metrics.items()}
+    table |= {name: table[name][kept] for name in ("rounds", "uplink", "seconds")}
+    table["metrics"] = {name: _finite(values[kept]) for name, values in result.metrics.items()}
     return table | {"bits": _finite(result.bits)}
 
 
 def _finite(values: Sequence[float]) -> list[float | None]:
     return [value if math.isfinite(value) else None for value in values]
-
-
-def _from_json(table: Mapping[str, Any]) -> RunResult:
-    metrics = {name: list(map(_number, values)) for name, values in table["metrics"].items()}
-    return RunResult(**{**table, "metrics": metrics, "bits": list(map(_number, table["bits"]))})
 
 
 def _number(value: float | None) -> float:

@@ -1,4 +1,4 @@
-"""Run what is missing of a study, and find the results of earlier runs."""
+"""Plan the runs of a study, load the finished ones and compute the rest."""
 
 import logging
 import sys
@@ -6,7 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import count
 from pathlib import Path
+
+from rich.console import Console
+from rich.progress import MofNCompleteColumn, Progress
 
 from comlad.config import invalid, require
 from comlad.errors import ConfigError
@@ -17,7 +21,7 @@ from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import is_notebook, notebook_bar
 from comlad_lab.study._confounds import confounds
 from comlad_lab.study._file import Study, Variant
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._preflight import Preflight
 from comlad_lab.study._run_result import RunResult, Store, file_sha256, result_key
 from comlad_lab.study._workers import Job, Submit, dask_cluster, run_jobs, worker_processes
@@ -27,15 +31,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """Where the runs of a study are computed.
+    """Where and how the runs of a study are computed.
 
     Args:
-        jobs: Runs at a time on this machine (default: its cores).
-        on: The Dask cluster that runs them in place of this machine.
-        shard: I/N: only the I-th of N parts of the runs, for one of N machines that share the
-            directory of results.
-        hidden: Show no progress.
-        keep_runs: Keep the files of each networked run, as `comlad run` leaves them.
+        jobs: The number of parallel runs on this machine (default: one per core).
+        on: The address of a Dask cluster to use instead of this machine.
+        shard: "I/N" computes the I-th of N shards; all shards share the output directory.
+        hidden: Do not show progress.
+        keep_runs: Keep the output directory of each networked run.
     """
 
     jobs: int | None = None
@@ -49,42 +52,32 @@ class RunOptions:
         self.part()
 
     def part(self) -> tuple[int, int]:
-        """The number of the shard, from 0, and the number of shards."""
-        index, _, count = (self.shard or "1/1").partition("/")
-        if not (index.isdecimal() and count.isdecimal() and 1 <= int(index) <= int(count)):
-            raise invalid("--shard", self.shard, "must be I/N with I from 1 to N, such as 3/10")
-        return int(index) - 1, int(count)
+        """The zero-based index of the shard, and the number of shards."""
+        index, _, total = (self.shard or "1/1").partition("/")
+        if not (index.isdecimal() and total.isdecimal() and 1 <= int(index) <= int(total)):
+            raise invalid("--shard", self.shard, "must be I/N with 1 ≤ I ≤ N", "for example 3/10")
+        return int(index) - 1, int(total)
 
 
 class Runner:
-    """Runs the experiments of a study.
-
-    Args:
-        study: The study.
-        out: The directory of its results.
-        options: Where the runs are computed.
-
-    Raises:
-        ConfigError: No variant can run.
-    """
+    """Runs the experiments of a study; raises ConfigError if none of its variants is valid."""
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
         self._study, self._options = study, options
         if options.on is not None and study.engine == "processes":
-            raise invalid("--on", options.on, 'must be used with engine = "inprocess"')
+            raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
         self._directory = out / "runs"
         self._store = Store(self._directory)
-        self._variants = list(study.variants())
-        # The reasons of variants that cannot run, and the same as messages that name them.
-        self._invalid: dict[tuple[str, ...], str] = {}
-        self._warnings: list[str] = []
-        self._doubts = confounds(study, self._variants)  # the first variant with each warning
-        self._digest = cache(file_sha256)  # many runs have the same data
+        self._variants = {tuple(each.labels.values()): each for each in study.variants()}
+        self._invalid: dict[tuple[str, ...], ConfigError] = {}
+        self._warnings = confounds(study, [*self._variants.values()])
+        self._digest = cache(file_sha256)  # many runs share their data
         self._jobs: dict[tuple[tuple[str, ...], int], Job] = {}
-        for variant in self._variants:
+        for variant in self._variants.values():
             self._add(variant)
         if len(self._invalid) == len(self._variants):
-            raise ConfigError(self._warnings[0])
+            labels, error = next(iter(self._invalid.items()))
+            raise ConfigError(f"{self._variants[labels]}: {error}", key=error.key, code=error.code)
 
     def _add(self, variant: Variant) -> None:
         """Plan the runs of a variant, one for each seed."""
@@ -95,20 +88,18 @@ class Runner:
                 experiment = read_experiment(tables, study.directory)
                 key = result_key(experiment, study.engine, links, data, self._digest)
             except ConfigError as error:
-                self._invalid[labels] = str(error)
-                self._warnings.append(f"{variant}: {error}")
+                self._invalid[labels] = error
                 return
             if not experiment.devices.byzantine_count:  # in a study that means "no attack"
                 experiment = replace(experiment, attack=None)
             for warning in experiment_warnings(experiment):
-                self._doubts.setdefault(warning, variant)
+                self._warnings.setdefault(warning, variant)
             name = f"{variant}, seed {seed}"
             kept = self._directory / key if self._options.keep_runs else None
             job = Job(key, name, tables, study.directory, study.engine, links, data, kept)
             self._jobs[labels, seed] = job
 
     def kept_runs(self) -> list[Path]:
-        """The directories of the runs whose files were kept."""
         kept = [job.out for job in self._jobs.values() if job.out is not None]
         return [directory for directory in kept if (directory / "summary.json").exists()]
 
@@ -117,7 +108,7 @@ class Runner:
         Preflight().check_values(self._study, self._jobs.values(), ())
 
     def describe(self) -> None:
-        """Print all runs, and which are finished or cannot begin."""
+        """Print every run with its status: finished, missing or invalid."""
         preflight, finished, impossible = Preflight(), 0, 0
         found = self._load(job.key for job in self._jobs.values())
         preflight.check_values(self._study, self._jobs.values(), found.values())
@@ -129,30 +120,26 @@ class Runner:
                 print(f"invalid   {job.name}: {failure}")
             else:
                 print(f"{'finished' if done else 'missing ':8}  {job.name}")
-        for warning in self._warnings:
-            print(f"invalid   {warning}")
-        for warning, variant in self._doubts.items():
+        for labels, error in self._invalid.items():
+            print(f"invalid   {self._variants[labels]}: {error}")
+        for warning, variant in self._warnings.items():
             logger.warning("%s: %s", variant, warning)
-        others = f", {impossible} cannot begin" if impossible else ""
+        others = f", {impossible} cannot start" if impossible else ""
         print(f"{len(self._jobs)} runs, {finished} finished{others}")
 
-    def run(self, *, warn: bool = True) -> Results | None:
-        """Run what is missing; None if other shards have not finished theirs."""
+    def run(self, *, warn: bool = True) -> StudyResults | None:
+        """Compute the missing runs; None if other shards are unfinished."""
         if warn:
-            for warning in self._warnings:
-                logger.warning("%s", warning)
-            for warning, variant in self._doubts.items():
+            for labels, error in self._invalid.items():
+                logger.warning("%s: %s", self._variants[labels], error)
+            for warning, variant in self._warnings.items():
                 logger.warning("%s: %s", variant, warning)
-        index, count = self._options.part()
+        index, shards = self._options.part()
         jobs = {job.key: job for job in self._jobs.values()}
         found = self._load(jobs)
         Preflight().check_values(self._study, jobs.values(), found.values())
         finished = {key for key, result in found.items() if result.has_begun}
-        own = [
-            job
-            for key, job in jobs.items()
-            if key not in finished and int(key, 16) % count == index
-        ]
+        own = [jobs[key] for key in jobs if key not in finished and int(key, 16) % shards == index]
         total = len(finished) + len(own)
         with _progress(total, len(finished), self._options.hidden) as report:
 
@@ -167,10 +154,19 @@ class Runner:
                 self._store.create()
                 with interrupt_on_signals(), self._workers(len(own)) as submit:
                     run_jobs(submit, own, done)
-        found |= self._load(jobs.keys() - found.keys())  # by other shards in the meantime
+        found |= self._load(jobs.keys() - found.keys())  # other shards may have finished them
         if len(found) < len(jobs):
             return None
-        return Results(self._study, self._by_variant(found))
+        runs = {
+            labels: [
+                RunResult(failure=str(self._invalid[labels]))
+                if labels in self._invalid
+                else found[self._jobs[labels, seed].key]
+                for seed in self._study.seeds
+            ]
+            for labels in self._variants
+        }
+        return StudyResults(self._study, runs)
 
     def _load(self, keys: Iterable[str]) -> dict[str, RunResult]:
         return {key: result for key in keys if (result := self._store.load(key)) is not None}
@@ -178,71 +174,38 @@ class Runner:
     def _workers(self, jobs: int) -> AbstractContextManager[Submit]:
         if self._options.on is not None:
             return dask_cluster(self._options.on)
-        # Processes of a networked run share the cores already.
+        # The processes of a single networked run already use all cores.
         default = 1 if self._study.engine == "processes" else available_cores()
         return worker_processes(min(self._options.jobs or default, jobs))
-
-    def _by_variant(self, found: dict[str, RunResult]) -> dict[tuple[str, ...], list[RunResult]]:
-        runs = {}
-        for variant in self._variants:
-            labels = tuple(variant.labels.values())
-            if labels in self._invalid:
-                failed = RunResult(failure=self._invalid[labels])
-                runs[labels] = [failed] * len(self._study.seeds)
-            else:
-                runs[labels] = [found[self._jobs[labels, s].key] for s in self._study.seeds]
-        return runs
 
 
 @contextmanager
 def _progress(total: int, found: int, hidden: bool) -> Iterator[Callable[[Job, RunResult], None]]:
-    """Show finished runs and the time left; without a terminal a line for each run."""
+    """Show a progress bar, or print one line per run if there is no terminal."""
+    finished = count(found + 1)
     if hidden:
         yield lambda job, result: None
-        return
-    if is_notebook():
+    elif is_notebook():
         with notebook_bar(total) as update:
-            counts = iter(range(found + 1, total + 1))
             update(found, "runs")
-            yield lambda job, result: update(next(counts), f"{job.name}: {_outcome(result)}")
-        return
-    if not sys.stderr.isatty():
-        count = found
+            yield lambda job, result: update(next(finished), _outcome(job, result))
+    elif not sys.stderr.isatty():
+        yield lambda job, result: print(
+            f"{next(finished)}/{total}  {_outcome(job, result)}", file=sys.stderr, flush=True
+        )
+    else:
+        columns = (*Progress.get_default_columns(), MofNCompleteColumn())
+        with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+            task = bar.add_task("runs", total=total, completed=found)
 
-        def report(job: Job, result: RunResult) -> None:
-            nonlocal count
-            count += 1
-            print(f"{count}/{total}  {job.name}: {_outcome(result)}", file=sys.stderr, flush=True)
+            def show(job: Job, result: RunResult) -> None:
+                if result.failure is not None:
+                    bar.console.print(_outcome(job, result), markup=False)
+                bar.advance(task)
 
-        yield report
-        return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        MofNCompleteColumn,
-        Progress,
-        TextColumn,
-        TimeRemainingColumn,
-    )
-
-    columns = (
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("{task.description}"),
-        TimeRemainingColumn(),
-    )
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task("runs", total=total, completed=found)
-
-        def show(job: Job, result: RunResult) -> None:
-            if result.failure is not None:
-                bar.console.print(f"{job.name}: {result.failure}", markup=False)
-            bar.advance(task)
-
-        yield show
+            yield show
 
 
-def _outcome(result: RunResult) -> str:
-    if result.failure is not None:
-        return result.failure
-    return ", ".join(f"{name} {value:.4g}" for name, value in result.final.items())
+def _outcome(job: Job, result: RunResult) -> str:
+    metrics = ", ".join(f"{name} {value:.4g}" for name, value in result.final.items())
+    return f"{job.name}: {result.failure or metrics}"

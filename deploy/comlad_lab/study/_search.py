@@ -1,10 +1,10 @@
-"""Search the strongest attack on each method of a study.
+"""Search for the strongest attack against each method of a study.
 
-All attacks are tried with their defaults. Then an evolution strategy varies the parameters of the
-strongest, on one seed. The leaders are repeated on more seeds, which decide. None of these seeds is
-the study's own, so that a lucky attack does not make its tables look worse.
+Every attack is first tried with its default parameters. An evolution strategy then mutates the
+strongest attacks on one seed, and the finalists are compared on more seeds. The search never uses
+the study's own seeds, so a lucky attack cannot bias the reported results.
 
-Each step is a study of its own: its runs are kept, and computed wherever the study's are.
+Each generation runs as a separate study, with the same cache and workers.
 """
 
 import math
@@ -25,14 +25,14 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, Variant
-from comlad_lab.study._grid import Results, Trial
+from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._options import Search, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
 
-_FIRST_SEED = 2_000_000  # beyond those of `tune`
-_GENERATION = 8  # attacks on a method that are tried at a time
-_LEADERS = 3  # attacks that are varied, and in the end repeated
+_FIRST_SEED = 2_000_000  # above the tuning seeds
+_GENERATION = 8  # attacks per method and generation
+_LEADERS = 3  # the number of parents, and of finalists
 
 _FIRST_GENERATION: tuple[Tables, ...] = (
     {"kind": "shift", "adapt": True},
@@ -49,22 +49,20 @@ _FIRST_GENERATION: tuple[Tables, ...] = (
 def with_strongest_attacks(
     study: Study, out: Path, options: RunOptions
 ) -> tuple[Study, list[Trial]]:
-    """The study with the attacks that its `search` finds, and all that were tried.
-
-    Raises:
-        ConfigError: No method has Byzantine devices, or the runs are divided into shards.
-    """
+    """Return the study with the strongest attacks filled in, and all attacks that were tried."""
     search = study.search
     assert search is not None
-    requirement = "must be left out with search, whose runs depend on each other; use --on"
-    require(options.part() == (0, 1), "--shard", options.shard, requirement)
+    if options.part() != (0, 1):
+        message = "--shard cannot be used with [search], whose runs depend on each other; use --on"
+        raise ConfigError(message, key="--shard", code="conflict")
     methods = [
         _Method(study, variant)
         for variant in study.variants()
         if variant.labels["attack"] == SEARCHED
         and variant.tables.get("devices", {}).get("byzantine")
     ]
-    require(bool(methods), "[devices] byzantine", 0, "must be at least 1 with search")
+    requirement = "must be at least 1 for [search]"
+    require(bool(methods), "[devices] byzantine", 0, requirement, code="conflict")
     objective = _objective(search, study.tables[0])
     Runner(study, out, options).check_values()
 
@@ -77,15 +75,9 @@ def with_strongest_attacks(
         if not planned:
             return
         tables = {name: method.tables(trial.attack) for name, (method, trial) in planned.items()}
-        own_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
-        runs = Study(
-            study.name,
-            {},
-            study.directory,
-            axes={"trial": tables},
-            seeds=own_seeds,
-            data=study.data,
-        )
+        search_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
+        runs = Study(study.name, {}, study.directory, axes={"trial": tables}, seeds=search_seeds)
+        runs = replace(runs, data=study.data)
         results = Runner(runs, out, options).run(warn=False)
         assert results is not None  # there are no other shards
         for name, (method, trial) in planned.items():
@@ -110,7 +102,7 @@ def with_strongest_attacks(
 
 
 class _Method:
-    """The search for one variant of the other axes; its draws do not depend on other methods."""
+    """The state of the search against one method, with its own random stream."""
 
     def __init__(self, study: Study, variant: Variant) -> None:
         self.variant, self._study = variant, study
@@ -118,11 +110,10 @@ class _Method:
         self._rng = np.random.default_rng(0)
 
     def tables(self, attack: Tables) -> Tables:
-        """The method's experiment under an attack."""
         return {**self.variant.tables, "attack": attack}
 
     def known_attacks(self) -> Iterator[Trial]:
-        """Every attack but shift with its defaults, and those of the study file."""
+        """Every attack except `shift` with its defaults, plus the attacks in the study file."""
         kinds = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
         given = [self._study.experiment.get("attack", {})]
         given += [
@@ -135,35 +126,34 @@ class _Method:
             yield replace(trial, is_default=trial.attack in kinds)
 
     def next_generation(self, count: int) -> Iterator[Trial]:
-        """Up to `count` new attacks."""
         return islice(self._untried(chain(_FIRST_GENERATION, self._variations())), count)
 
     def finalists(self) -> list[Trial]:
-        """The strongest defaults, and the strongest other attacks."""
+        """The strongest default attacks and the strongest mutated attacks."""
         ranked = self._ranked()
         defaults = [trial for trial in ranked if trial.is_default]
         return defaults[:_LEADERS] + [each for each in ranked if not each.is_default][:_LEADERS]
 
     def winners(self) -> Mapping[str, Trial]:
-        """The attacks of the two labels; none if the method cannot run, as the study reports."""
+        """The best default attack and the best overall; empty if the method cannot run."""
         ranked = sorted(self._ranked(), key=lambda trial: -len(trial.values))
         defaults = [trial for trial in ranked if trial.is_default]
         return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]} if defaults else {}
 
     def _ranked(self) -> list[Trial]:
-        """The attacks that could run, the strongest first."""
+        """The attacks that could run, strongest first."""
         ran = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
         return sorted(ran, key=lambda trial: -trial.harm)
 
     def _variations(self) -> Iterator[Tables]:
         ranked = [trial.attack for trial in self._ranked()]
-        # Always a shift, since the leaders may have nothing to vary.
+        # Always include a `shift` attack, since the leaders may have no parameters to mutate.
         parents = ranked[:_LEADERS] + [each for each in ranked if each["kind"] == "shift"][:1]
         for parent in parents * (10 * _GENERATION):
             yield {**parent, **_changes(self._experiment(parent).attack, self._rng)}
 
     def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
-        """The attacks that are new and fit the experiment."""
+        """The attacks that are new and valid for the experiment."""
         method = {axis: label for axis, label in self.variant.labels.items() if axis != "attack"}
         seen = set(self.trials)
         for attack in attacks:
@@ -178,7 +168,7 @@ class _Method:
 
 
 def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
-    """Random new values for some real numbers and choices among an attack's parameters."""
+    """Randomly mutate the real-valued and categorical parameters of an attack."""
     hints, changes = get_type_hints(type(attack)), dict[str, Any]()
     for name in (field.name for field in fields(attack)):
         value, hint = getattr(attack, name), hints[name]
@@ -186,7 +176,7 @@ def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
             if rng.random() < 0.4:
                 changes[name] = round(value + rng.normal(0.2, 0.5), 1)
         elif isinstance(value, float):
-            # Mostly small steps: the best size is often just below that which the rule removes.
+            # Prefer small steps: the best size is often just below what the aggregator filters out.
             step = rng.normal(0, 0.2 if rng.random() < 0.6 else 0.8)
             changes[name] = float(f"{value * math.exp(step) or step:.2g}")
         elif (hint is bool or get_origin(hint) is Literal) and rng.random() < 0.15:
@@ -196,17 +186,17 @@ def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:
-    """The value that attacks make worse: `by`, or the first of the table."""
+    """The value that attacks degrade: `by`, or the first value of the table."""
     if search.by is not None:
         table = TableOptions(search.by)
     first = table.value[0] if isinstance(table.value, tuple) else table.value
-    require(first != "seconds", "search by", first, "must not depend on the engine")
+    require(first != "seconds", "[search] by", first, "must not be a running time")
     return TableOptions(table.value, last=table.last, best=search.best or table.best)
 
 
 def _judged(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
-    """The trial with the outcome of its runs. An attack that ends a run is the strongest."""
-    cells = Cells(Results(Study("trial", {}, Path()), {(): runs}), objective)
+    """Score a trial by its runs. An attack that ends a run counts as the strongest."""
+    cells = Cells(StudyResults(Study("trial", {}, Path()), {(): runs}), objective)
     values = tuple(cells.measure(run, cells.values[0]) for run in runs)
     harm = (-1 if cells.largest_is_best(cells.values[0]) else 1) * sum(values) / len(values)
     if not math.isfinite(harm):

@@ -1,4 +1,4 @@
-"""Choose each method's best label of the tuned axis, such as its learning rate."""
+"""Choose each method's best label on the tuned axis, for example its learning rate."""
 
 import math
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from comlad.config import is_reference
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._confounds import leaves
 from comlad_lab.study._file import Tables
-from comlad_lab.study._grid import Results
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult, measure
 
@@ -22,9 +22,8 @@ class Choice:
     """The result of tuning one method.
 
     Args:
-        label: The best label of the tuned axis.
-        scores: The value that decides, by label; not finite if a run failed or missed the target.
-        is_at_end: Whether the grid has no value beyond the best, so that a better one may exist.
+        scores: The objective by label; non-finite if a run failed or missed the target.
+        is_at_end: True if the best label is at the edge of the grid.
     """
 
     label: str
@@ -33,19 +32,17 @@ class Choice:
 
 
 class Choices:
-    """The choices of `tune`.
-
-    Args:
-        grid: The results of `Study.tuning`.
+    """The outcome of `[tune]`, computed from the results of `Study.tuning`.
 
     Attributes:
-        worst: The axes whose labels share one choice, which is judged by the worst of them.
-        mean: The same, judged by their mean.
-        axes: The other axes; a method has a label of each.
+        worst: The axes whose labels share one choice, scored by the worst label.
+        mean: The axes whose labels share one choice, scored by their mean.
+        axes: The remaining axes, whose labels identify a method.
+        methods: The choice for each method.
         methods: The choice of each method, by its labels.
     """
 
-    def __init__(self, grid: Results) -> None:
+    def __init__(self, grid: StudyResults) -> None:
         study, tune = grid.study, grid.study.tune
         assert tune is not None
         self.grid, self.axis, self._by = grid, tune.axis, tune.by
@@ -58,9 +55,9 @@ class Choices:
         self.axes = [axis for axis in others if axis not in (*self.worst, *self.mean)]
         if tune.by is not None:
             if not is_reference(tune.by):
-                grid.check_value("tune by", tune.by)
+                grid.check_value("[tune] by", tune.by)
             table = TableOptions(tune.by)
-        elif table.target == "common":  # the worst label of the grid would set it
+        elif table.target == "common":  # the worst label would determine the target
             table = replace(table, target=None)
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
         ends = _ends({v.labels[tune.axis]: v.tables for v in study.variants()})
@@ -79,16 +76,14 @@ class Choices:
         return tuple(labels[axis] for axis in axes)
 
     def _scores(self) -> dict[Labels, dict[str, list[float]]]:
-        """By method and label of the tuned axis, the mean for each label of the `worst` axes."""
+        """The mean objective for each label of the `worst` axes, by method and tuned label."""
         values: dict[tuple[Labels, Labels], list[float]] = {}
         for variant, runs in self.grid.runs.items():
             key = self._select(variant, [*self.axes, self.axis]), self._select(variant, self.worst)
             values.setdefault(key, []).extend(map(self._value, runs))
         scores: dict[Labels, dict[str, list[float]]] = {}
-        for (labels, _), own in values.items():
-            scores.setdefault(labels[:-1], {}).setdefault(labels[-1], []).append(
-                float(np.mean(own))
-            )
+        for ((*method, label), _), own in values.items():
+            scores.setdefault(tuple(method), {}).setdefault(label, []).append(float(np.mean(own)))
         return scores
 
     def _value(self, run: RunResult) -> float:
@@ -96,7 +91,7 @@ class Choices:
 
     def _choose(self, scores: Mapping[str, list[float]], ends: set[str]) -> Choice:
         sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
-        # The worst first. If that is the same for two labels, as if both fail, the next decides.
+        # Compare the worst cases first; if they tie (both fail, say), the next worst decides.
         costs = {
             label: sorted((sign * x if math.isfinite(x) else math.inf for x in own), reverse=True)
             for label, own in scores.items()
@@ -106,7 +101,7 @@ class Choices:
 
 
 def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
-    """Check that an axis varies the attack, or switches it off, and leaves the method as it is."""
+    """Return True if the axis only changes the attack or switches it off."""
     changed = {key for tables in labels.values() for key in tables}
     counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
     switches = 0 in counts and len(counts) == 2
@@ -116,7 +111,7 @@ def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
 
 
 def _ends(experiments: Mapping[str, Tables]) -> set[str]:
-    """The labels with the smallest or the largest value of a number that differs between them."""
+    """The labels with the smallest or largest value of any number that the axis varies."""
     numbers: dict[str, dict[str, float]] = {}
     for label, tables in experiments.items():
         for key, number in leaves(tables):

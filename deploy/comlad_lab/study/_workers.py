@@ -1,5 +1,6 @@
-"""Run the experiments of a study, on the cores of this machine or of a cluster."""
+"""Compute the runs of a study in local worker processes or on a Dask cluster."""
 
+import math
 import multiprocessing
 import os
 import signal
@@ -18,6 +19,7 @@ from typing import Any
 
 from threadpoolctl import threadpool_limits
 
+from comlad.compression import HasErrorBounds
 from comlad.config import invalid
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
 from comlad.experiment import (
@@ -35,29 +37,18 @@ from comlad_deploy.networks import Network, shaped_network
 from comlad_deploy.processes import process_count
 from comlad_lab.run import run_prepared
 from comlad_lab.study._file import Links
-from comlad_lab.study._run_result import (
-    Evaluation,
-    RunResult,
-    payload_bits,
-    read_run,
-    result_key,
-    result_of,
-)
+from comlad_lab.study._run_result import CurvePoint, RunResult, read_run, result_key, result_of
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A run to compute.
+    """One run of a study.
 
     Args:
-        key: `result_key` of the experiment.
-        name: For the progress.
-        tables: The experiment.
-        directory: Where relative paths in it start.
-        engine: "inprocess" or "processes".
-        links: The links of the device processes.
-        data: The devices' own data.
-        out: Where the files of a networked run are kept; None: they are not.
+        key: The `result_key` of the experiment.
+        directory: The base directory for relative paths in `tables`.
+        data: The device data, as in `comlad run --data`.
+        out: The output directory of a networked run; None discards its files.
     """
 
     key: str
@@ -70,7 +61,7 @@ class Job:
     out: Path | None = None
 
     def prepare(self) -> Prepared:
-        """Load the data; raises ConfigError if the run cannot begin."""
+        """Load the data; raises ConfigError if the run cannot start."""
         prepared = prepare(read_experiment(self.tables, self.directory))
         if self.data is not None:
             prepared = with_device_data(prepared, self.data)
@@ -85,27 +76,38 @@ _MAIN_LOCK = Lock()
 
 
 def compute(job: Job) -> RunResult:
-    """Run an experiment; if it fails, the result says why."""
+    """Run an experiment; a failure is recorded in the result, not raised."""
     try:
         experiment = read_experiment(job.tables, job.directory)
         if result_key(experiment, job.engine, job.links, job.data) != job.key:
-            raise ConfigError("a file of the experiment or comlad itself differs from the study's")
+            return RunResult(failure="an input file or comlad itself differs from the planned run")
         prepared = job.prepare()
         if job.engine == "processes":
             result = _run_over_network(prepared, job.links, job.out)
         else:
             result = _simulate(prepared)
-        shown = experiment_warnings(prepared.experiment)  # before the study's first run
+        shown = experiment_warnings(prepared.experiment)  # already printed by the runner
         warnings = [w for w in (*run_warnings(prepared), *result.warnings) if w not in shown]
-        return replace(result, bits=payload_bits(prepared, result), warnings=warnings)
+        return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
     except ComladError as error:
         return RunResult(failure=str(error))
-    except Exception as error:  # for instance of a person's own rule
+    except Exception as error:  # for example from a custom aggregator
         return RunResult(failure=describe_exception(error))
 
 
+def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
+    """`RunResult.bits`: per model parameter, even if the coding makes the vectors longer."""
+    if result.failure is not None:  # the last evaluation may precede the last round
+        return ()
+    dimension, compressor = prepared.objective.dimension, prepared.experiment.compressor
+    sent = 8 * result.bytes["up"]["payload"] / (result.rounds[-1] * result.devices)
+    if not isinstance(compressor, HasErrorBounds):
+        return sent / dimension, math.nan
+    return sent / dimension, compressor.payload_bits(prepared.width) / dimension
+
+
 def _simulate(prepared: Prepared) -> RunResult:
-    with threadpool_limits(1):  # the number of BLAS threads changes the last bits
+    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(prepared)
         session, evaluations = simulation.session, []
         try:
@@ -114,7 +116,7 @@ def _simulate(prepared: Prepared) -> RunResult:
                 closed = simulation.run_round()
                 seconds = time.perf_counter() - started
                 if simulation.record(closed, seconds).metrics:
-                    evaluations.append(Evaluation.of(session.totals))
+                    evaluations.append(CurvePoint.of(session.totals))
         except RoundError as error:
             session.failure = str(error)
         return result_of(session.summary("inprocess", 0.0, {}), evaluations)
@@ -135,21 +137,21 @@ def _run_over_network(prepared: Prepared, links: Links, out: Path | None) -> Run
 
 
 def run_jobs(submit: Submit, jobs: Sequence[Job], done: Callable[[Job, RunResult], None]) -> None:
-    """Run all jobs; `done` is called with each result as soon as it is there."""
+    """Run all jobs, and call `done` with each result as soon as it arrives."""
     futures = {submit(job): job for job in jobs}
     for future in as_completed(futures):
         try:
             result = future.result()
-        except Exception as error:  # for instance of a cluster whose workers died
+        except Exception as error:  # for example if a cluster's workers died
             result = RunResult(failure=f"{type(error).__name__}: {error}")
         done(futures.pop(future), result)
 
 
 @contextmanager
 def worker_processes(count: int) -> Iterator[Submit]:
-    """Processes on this machine; they end at once if the block is left by an exception."""
+    """Local worker processes; they are terminated immediately if the block raises."""
     workers = _Workers(count)
-    threads = ThreadPoolExecutor(count)  # each with a process of its own
+    threads = ThreadPoolExecutor(count)  # each thread drives one process
     try:
         yield lambda job: threads.submit(workers.compute, job)
     except BaseException:
@@ -161,13 +163,9 @@ def worker_processes(count: int) -> Iterator[Submit]:
 
 
 class _Workers:
-    """One worker process for each thread that calls `compute`.
+    """One worker process per thread that calls `compute`, each pinned to its share of the cores.
 
-    Not one pool for all: if a process dies, that fails every job of its pool. The processes share
-    the cores evenly, so that threads of one do not slow down another.
-
-    Args:
-        count: The number of processes.
+    A single pool would not do: if one of its processes dies, all of its jobs fail.
     """
 
     def __init__(self, count: int) -> None:
@@ -176,10 +174,10 @@ class _Workers:
         self._own = local()
         self._pools: list[ProcessPoolExecutor] = []
         self._is_terminated = False
-        self._foreign = set(multiprocessing.active_children())  # of a caller of `comlad.study`
+        self._foreign = set(multiprocessing.active_children())  # started by the calling program
 
     def compute(self, job: Job) -> RunResult:
-        """Run a job in the thread's process; if that dies, once more in a new one."""
+        """Run a job in this thread's process, and retry once if the process dies."""
         for _ in range(2):
             try:
                 with _main_hidden():  # the first job of a pool starts its process
@@ -189,7 +187,7 @@ class _Workers:
                 del self._own.pool
                 if self._is_terminated:
                     break
-        return RunResult(failure="the process died twice, for instance of too little memory")
+        return RunResult(failure="the worker process died twice; it may have run out of memory")
 
     def terminate(self) -> None:
         self._is_terminated = True
@@ -213,7 +211,7 @@ class _Workers:
 
 @contextmanager
 def _main_hidden() -> Iterator[None]:
-    """Keep new processes from running the main script, which may call `comlad.study` unguarded."""
+    """Stop spawned processes from rerunning the main script, which may lack a `__main__` guard."""
     with _MAIN_LOCK:
         main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
         try:
@@ -223,8 +221,8 @@ def _main_hidden() -> Iterator[None]:
 
 
 def _begin(cores: Sequence[int]) -> None:
-    """Keep a worker on its cores, let it end with its parent, and leave Ctrl-C to the parent."""
-    if hasattr(os, "sched_setaffinity"):  # not everywhere
+    """Set up a worker process: pin it, tie it to its parent, and leave Ctrl-C to the parent."""
+    if hasattr(os, "sched_setaffinity"):  # Linux only
         os.sched_setaffinity(0, cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     skip_collection_at_exit()
@@ -236,42 +234,37 @@ def _end_with_parent() -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
-    while True:  # the first signal may only end the server and the devices of a run
+    while True:  # the first signal may only stop the server and devices of the current run
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(0.5)
 
 
 @contextmanager
 def dask_cluster(address: str) -> Iterator[Submit]:
-    """The workers of a Dask cluster, on which comlad must be installed.
-
-    Args:
-        address: dask://HOST:PORT, of the scheduler.
-
-    Raises:
-        ConfigError: The address is malformed, Dask is not installed, or no scheduler responds.
-    """
+    """The workers of a Dask cluster, which must have comlad installed."""
     scheme, _, scheduler = address.partition("://")
     if scheme != "dask" or ":" not in scheduler:
-        raise invalid("--on", address, "must be dask://HOST:PORT, the address of a scheduler")
+        raise invalid("--on", address, "must have the form dask://HOST:PORT")
     try:
         from distributed import Client
     except ImportError as error:
-        requirement = "needs Dask, which is not installed: pip install 'comlad[dask]'"
-        raise invalid("--on", address, requirement) from error
+        message = "--on requires Dask; install it with: pip install 'comlad[dask]'"
+        raise ConfigError(message, key="--on", code="not-installed") from error
     try:
         client = Client(f"tcp://{scheduler}", timeout="10s", set_as_default=False)
     except OSError as error:
-        raise invalid("--on", address, f"must be a running scheduler ({error})") from error
+        message = f"--on: cannot reach a Dask scheduler at {scheduler} ({error})"
+        raise ConfigError(message, key="--on", code="unavailable") from error
     with client:
         executor = client.get_executor(pure=False)
         try:
             yield lambda job: executor.submit(_compute_in_thread, job)
         finally:
-            executor.shutdown(wait=False)  # cancels what is left after an exception
+            executor.shutdown(wait=False)  # cancels the remaining jobs after an exception
 
 
 def _compute_in_thread(job: Job) -> RunResult:
-    """Run a job in one of the threads of a Dask worker."""
-    threadpool_limits(1)  # for good: `_simulate` would restore it while other threads compute
+    """The entry point on a Dask worker, which runs several jobs in threads."""
+    keep_freed_memory()
+    threadpool_limits(1)  # permanently, or `_simulate` would lift the limit for the other threads
     return compute(job)

@@ -1,1 +1,1 @@
-"""The commands that look at a run: `comlad watch`, `report`, `track` and `page`."""
+"""The commands that display a run: `comlad watch`, `report`, `track` and the dashboard."""

@@ -1,4 +1,4 @@
-"""The status of a running server as a line of text, or as a live table, which needs rich."""
+"""Format the status of a running server as one line, or as a live table (requires rich)."""
 
 import logging
 import sys
@@ -12,17 +12,17 @@ from comlad.config import EXPIRY_WARNING_S
 from comlad.runs import RunState, RunStatus, device_table
 from comlad_lab.text import describe_layers, readable_bytes
 
-if TYPE_CHECKING:  # rich is part of the extra `lab`
+if TYPE_CHECKING:  # rich is optional
     from rich.console import RenderableType
 
-_STATE_COLOURS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
-_CONNECTION_COLOURS = {"online": "green", "late": "yellow", "offline": "red", "out": "red"}
+_STATE_COLORS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
+_CONNECTION_COLORS = {"online": "green", "late": "yellow", "offline": "red", "out": "red"}
 _FAULT_NAMES = {
     "stranger": "rejected connections",
     "cut_off": "closed connections",
     "repeated": "extended rounds",
 }
-# The head of `status_table`, the headings and sums of the devices, and the line of the cursor.
+# Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _OTHER_LINES = 7
 
 # Called with each status, and with None when the connection is lost.
@@ -30,7 +30,7 @@ Show = Callable[[RunStatus | None], None]
 
 
 def status_line(status: RunStatus) -> str:
-    """The run in one line, with its late devices and the one with most faults."""
+    """Summarize the run in one line, including stragglers and the device with the most faults."""
     layer = "tcp" if "tcp" in status.bytes["up"] else "message"
     up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
     parts = [
@@ -38,9 +38,8 @@ def status_line(status: RunStatus) -> str:
         *_metrics(status),
         f"up {up}, down {down} ({layer})",
         _connected_text(status),
+        _claimed_text(status),
     ]
-    if claimed := _claimed_text(status):
-        parts.append(claimed)
     if late := [str(device.device) for device in status.devices if device.late]:
         more = f" and {len(late) - 10} more" if len(late) > 10 else ""
         parts.append(f"late: {', '.join(late[:10])}{more}")
@@ -48,20 +47,12 @@ def status_line(status: RunStatus) -> str:
     if faulty := [device for device in status.devices if device.reason and not device.caught]:
         worst = max(faulty, key=lambda device: device.rejected + device.stray)
         parts.append(f"most faults: device {worst.device}, {worst.reason}")
-    if certificates := _expiring_text(status):
-        parts.append(certificates)
-    if status.reason:
-        parts.append(status.reason)
-    return "; ".join(parts)
+    return "; ".join(filter(None, [*parts, _expiring_text(status), status.reason]))
 
 
 @contextmanager
 def live_table(once: bool) -> Iterator[Show]:
-    """Yield a function that shows a status in place of the one before.
-
-    Args:
-        once: There will be only one status: print it with all devices, however many lines it takes.
-    """
+    """Yield a function that redraws the table; with `once`, it lists all devices."""
     from rich.console import Console
     from rich.live import Live
 
@@ -71,13 +62,13 @@ def live_table(once: bool) -> Iterator[Show]:
     def show(status: RunStatus | None) -> None:
         nonlocal last
         if status is None and last is not None:
-            status = last._replace(reason="connection to the server lost; trying again")
+            status = last._replace(reason="lost the connection to the server; reconnecting")
         if (last := status) is not None:
             height = sys.maxsize if once else console.height
             live.update(status_table(last, height, console.width), refresh=not once)
 
     with Live(console=console, auto_refresh=False) as live, ExitStack() as stack:
-        # Live has replaced sys.stderr by a stream whose lines the next table does not overwrite.
+        # Route log messages through Live's sys.stderr, so that the next table does not erase them.
         for handler in logging.getLogger().handlers:
             if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stderr__:
                 stack.callback(handler.setStream, handler.stream)
@@ -86,7 +77,7 @@ def live_table(once: bool) -> Iterator[Show]:
 
 
 def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
-    """The run, its bytes and its devices, in fewer than `height` lines of `width` characters."""
+    """A table of the run, its traffic and its devices that fits the terminal."""
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
@@ -95,7 +86,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     head = Table.grid(padding=(0, 2))
     head.add_row(
         Text(status.name, style="bold"),
-        Text(status.state, style=_STATE_COLOURS.get(status.state, "")),
+        Text(status.state, style=_STATE_COLORS.get(status.state, "")),
         ProgressBar(max(status.rounds, 1), status.closed_rounds, width=20),
         Text(_progress_text(status)),
         Text(_time_left(status)),
@@ -117,13 +108,12 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         width=width,
     )
     rows = Text("\n".join(table[2:]))
-    for connection, colour in _CONNECTION_COLOURS.items():
-        rows.highlight_words([f"  {connection}  "], colour)
+    for connection, color in _CONNECTION_COLORS.items():
+        rows.highlight_words([f"  {connection}  "], color)
     return Group(head, *lines, Text("\n".join(table[:2]), "dim"), rows)
 
 
 def _time_left(status: RunStatus) -> str:
-    """Estimate from the current speed."""
     if not status.rounds_per_second or status.state is not RunState.TRAINING:
         return ""
     seconds = (status.rounds - status.closed_rounds) / status.rounds_per_second
@@ -135,17 +125,14 @@ def _progress_text(status: RunStatus) -> str:
 
 
 def _metrics(status: RunStatus) -> list[str]:
-    """Loss, accuracy, speed and newest checkpoint, as far as the server has sent them."""
-    parts = []
-    if status.loss is not None:
-        parts.append(f"loss {status.loss:.6g}")
-    if status.accuracy is not None:
-        parts.append(f"accuracy {status.accuracy:.4f}")
-    if status.rounds_per_second is not None:
-        parts.append(f"{status.rounds_per_second:.1f} rounds/s")
-    if status.checkpoint_round is not None:
-        parts.append(f"checkpoint at round {status.checkpoint_round}")
-    return parts
+    """The loss, accuracy, speed and latest checkpoint, if the server has sent them."""
+    values = {
+        "loss {:.6g}": status.loss,
+        "accuracy {:.4f}": status.accuracy,
+        "{:.1f} rounds/s": status.rounds_per_second,
+        "checkpoint at round {}": status.checkpoint_round,
+    }
+    return [text.format(value) for text, value in values.items() if value is not None]
 
 
 def _connected_text(status: RunStatus) -> str:
@@ -153,13 +140,13 @@ def _connected_text(status: RunStatus) -> str:
 
 
 def _caught_texts(status: RunStatus) -> list[str]:
-    """A sentence for each of the first devices that audits have excluded."""
+    """One sentence for each of the first few devices that audits have excluded."""
     texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
-    return texts if len(texts) <= 4 else [*texts[:3], f"{len(texts) - 3} more devices are out"]
+    return texts if len(texts) <= 4 else [*texts[:3], f"{len(texts) - 3} more devices excluded"]
 
 
 def _claimed_text(status: RunStatus) -> str:
-    """The range of the metrics that devices claim; empty if none does."""
+    """The range of the metrics that devices report; empty if there are none."""
     for name in ("accuracy", "loss"):
         claims = [device.claimed.get(name) for device in status.devices]
         if values := [claim for claim in claims if claim is not None]:
@@ -168,7 +155,7 @@ def _claimed_text(status: RunStatus) -> str:
 
 
 def _expiring_text(status: RunStatus) -> str:
-    """Which certificates end within 14 days, the first ones first; empty if none does."""
+    """The certificates that expire soon, earliest first; empty if there are none."""
     soon = time.time() + EXPIRY_WARNING_S
     ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
     if not ends:

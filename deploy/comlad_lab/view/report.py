@@ -1,4 +1,4 @@
-"""`comlad report`: read a finished run, repeat it if requested, and write tables and its page."""
+"""`comlad report`: summarize a finished run, and optionally replay it."""
 
 import json
 import time
@@ -25,13 +25,13 @@ __all__ = ["report"]
 
 _POLL_S = 0.2
 _MAX_DEVICES = 100
-_SECRET = "cannot be repeated: its noise is secret"
-# In report.json and in report.txt: a Byzantine device can cause any number of different reasons.
+_SECRET = "not possible: the privacy noise is secret"
+# Limits for report.json and report.txt: an attacker can cause any number of different reasons.
 _MAX_REASONS, _PRINTED_REASONS = 50, 12
 
 
 class _Reason(NamedTuple):
-    """The replies of a device that were rejected, or stray, for the same reason."""
+    """The replies of one device that were rejected or unexpected for the same reason."""
 
     device: int
     kind: str  # "rejected" or "stray"
@@ -41,7 +41,7 @@ class _Reason(NamedTuple):
 
 
 class DifferentModelError(ComladError):
-    """The repeated run gave a different model."""
+    """The replay of a run produced a different model."""
 
 
 def report(
@@ -53,26 +53,20 @@ def report(
     data: str | None = None,
     as_json: bool = False,
 ) -> None:
-    """Write report.txt, report.json and page.html of the run in a directory.
+    """Write report.txt, report.json and page.html for a finished run.
 
     Args:
-        out: Where the files go; None: the run's directory.
         wait_s: How long to wait for the run to end.
-        replay: Repeat the run in this process and compare the models.
-        data: The devices' own data for that, as in `with_device_data`.
-        as_json: Print report.json instead of report.txt.
-
-    Raises:
-        ConfigError: The directory has no finished run, an option is out of range, or the files
-            cannot be written.
-        DifferentModelError: The repeated run gave another model.
+        replay: Replay the run in this process; raises DifferentModelError if the model differs.
+        data: The device data for the replay, as in `with_device_data`.
     """
-    require(wait_s >= 0, "--wait", wait_s, "must be a number of seconds from 0")
+    require(wait_s >= 0, "--wait", wait_s, "must be at least 0")
     end = time.monotonic() + wait_s
     while not (directory / "summary.json").exists() and time.monotonic() < end:
         time.sleep(_POLL_S)
     if not (directory / "rounds.jsonl").exists():
-        raise ConfigError(f"{directory}: must be the directory of a run")
+        message = f"{directory} is not a run directory: it has no rounds.jsonl"
+        raise ConfigError(message, code="unreadable")
     run, out = RunReader(directory), out or directory
     reasons = _count_reasons(run.read())
     summary, status = run.ended(), run.status()
@@ -97,11 +91,12 @@ def report(
     write_text(out / "report.json", encoded + "\n")
     print(encoded if as_json else f"{text}\n{page}")
     if repeated is not None and not repeated.equal:
-        raise DifferentModelError(f"{directory}: the run in one process gave another model")
+        message = f"the replay of {directory} produced a different model"
+        raise DifferentModelError(message, code="mismatch")
 
 
 def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
-    """The most frequent reasons, in this order."""
+    """The most frequent reasons, in descending order."""
     rounds = defaultdict[tuple[int, str, str], list[int]](list)
     for record in records:
         for device, reason in record.participation.rejected.items():
@@ -136,9 +131,9 @@ def _text(
 
 
 def _describe_replay(replay: Replay) -> str:
-    text = "in one process, without a network"
+    text = "in one process"
     if replay.absences:
-        text += f", without the {replay.absences} replies that were missing or rejected"
+        text += f", omitting the {replay.absences} missing or rejected replies"
     if replay.equal:
         return f"{text}: the same model, bit for bit"
     text += f": A DIFFERENT MODEL, sha256 {replay.model_sha256}"
@@ -146,12 +141,12 @@ def _describe_replay(replay: Replay) -> str:
         text += f"; {replay.decoding}"
     if replay.changed_data:
         devices = write_ids(replay.changed_data)
-        text += f"; during the run, devices {devices} had other numbers of samples than now"
+        text += f"; the sample counts of devices {devices} have changed since the run"
     return text
 
 
 def _bytes_table(summary: Mapping[str, Any]) -> Table:
-    """Bytes of all devices by layer and direction: in total, and per round and device."""
+    """The traffic of all devices by layer and direction: in total, and per round and device."""
     divisor = summary["rounds"] * devices_in_a_round(summary)
     setup = summary.get("setup", {})
     rows = []
@@ -173,5 +168,6 @@ def _reasons_table(reasons: Iterable[_Reason]) -> Table:
     rows = []
     for device, kind, reason, times, (first, last) in reasons:
         rounds = f"{first}" if first == last else f"{first}–{last}"
-        rows.append([f"{kind}: {printable(reason)}", str(device), str(times), rounds])
+        label = "unexpected" if kind == "stray" else kind
+        rows.append([f"{label}: {printable(reason)}", str(device), str(times), rounds])
     return Table(["reason", "device", "times", "rounds"], rows)

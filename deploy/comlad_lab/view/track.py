@@ -1,4 +1,4 @@
-"""Write the rounds of runs and studies to a tracker."""
+"""Log runs and studies to an experiment tracker."""
 
 import json
 import logging
@@ -25,51 +25,38 @@ logger = logging.getLogger(__name__)
 _PATIENCE_S = 30.0
 _POLL_S = 0.5
 
-# Trackers show names with the same beginning together, and TensorBoard opens the first two groups:
-# accuracy and loss.
+# Trackers group metrics by prefix. TensorBoard expands the first two groups: accuracy and loss.
 _GROUPS = dict.fromkeys(REPLY_KINDS, "replies")
 
-# Waits for at most so many seconds; returns whether the run is over.
+# Waits up to the given number of seconds; returns True if the run is over.
 WaitForEnd = Callable[[float], bool]
 
 
 def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None:
-    """Write runs to a tracker; of a study each run, with its labels as parameters.
+    """Log runs, or every run of a study, to a tracker.
 
-    Args:
-        directories: Of runs and studies.
-        kind: The tracker.
-        follow: Wait for further rounds of a run until it has ended, also while it is stopped and
-            may be resumed.
-
-    Raises:
-        ConfigError: The tracker is not installed, or a directory has no results.
+    With `follow`, keep logging a run until it ends, even while it is stopped but resumable.
     """
     check_installed(kind, "--to")
     for directory in directories:
         if not any((directory / name).exists() for name in ("rounds.jsonl", "results.json")):
-            raise ConfigError(f"{directory}: must be the directory of a run or of a study")
+            raise ConfigError(f"{directory} contains neither a run nor a study", code="unreadable")
     for directory in directories:
         if (directory / "results.json").exists():
             for run, evaluations in _read_study(directory):
                 _write(kind, run, evaluations)
         else:
-            track_run(directory, kind, _wait_for(directory) if follow else _is_over)
+            track_run(directory, kind, _wait_for(directory) if follow else lambda seconds: True)
 
 
 @contextmanager
 def tracked(
     kind: Kind | None, directory: Path, hidden: bool = False
 ) -> Iterator[Callable[[], None]]:
-    """Write the run of this block to a tracker, in a side process that runs this module.
+    """Log the run inside this block to a tracker, from a side process.
 
-    Yields the function that starts the process, once. Call it at the events of the run: before the
-    first, an earlier run's files may be there.
-
-    Args:
-        kind: The tracker; None: none.
-        directory: The run's.
-        hidden: Do not print where the run is shown.
+    Yields a function that starts the process on its first call. Call it only after the run's first
+    event: until then, the directory may still contain an earlier run.
     """
     process: SideProcess | None = None
 
@@ -80,7 +67,7 @@ def tracked(
 
     def warn(reason: str) -> None:
         again = f"comlad track {directory} --to {kind}"
-        logger.warning("--track %s: failed (%s); %s writes the whole run", kind, reason, again)
+        logger.warning("--track %s failed (%s); to log the run later, use: %s", kind, reason, again)
 
     try:
         yield start
@@ -91,17 +78,17 @@ def tracked(
 
 
 def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
-    """Write the rounds of a run to a tracker, also those that are added until it is over."""
+    """Log the rounds of a run to a tracker, including new ones until the run is over."""
     file = directory / "experiment.toml"
     parameters = dict(_flatten(read_toml(file)))
     run = TrackedRun(str(parameters["name"]), parameters, directory, file.stat().st_mtime)
-    next(RunReader(directory).read(), None)  # no empty run in the tracker if it cannot be read
+    next(RunReader(directory).read(), None)  # fail before creating an empty run in the tracker
     _write(kind, run, _follow(RunReader(directory), wait_for_end))
 
 
 def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -> None:
     tracker = open_tracker(kind, run)
-    print(f"{kind}: {run.name} is in {tracker.location}", flush=True)
+    print(f"{kind}: logging {run.name} to {tracker.location}", flush=True)
     try:
         for values in rounds:
             others = {_grouped(name): value for name, value in values.items() if name != "rounds"}
@@ -116,23 +103,19 @@ def _grouped(name: str) -> str:
 
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
-    """The numbers of each round, once: those that a resumed run repeats are left out."""
+    """Yield the metrics of each round once, even if a resumed run repeats some rounds."""
     closed, is_over = 0, False
     while not is_over:
-        is_over = wait_for_end(_POLL_S)  # before reading, so that no last round is left out
+        is_over = wait_for_end(_POLL_S)  # check before reading, so that no final round is missed
         for record in run.read():
             if record.round >= closed:
                 closed = record.round + 1
                 yield run.totals.row(record)
 
 
-def _is_over(seconds: float) -> bool:
-    return True
-
-
 def _wait_for(directory: Path) -> WaitForEnd:
-    """Wait until a run has a summary, which it writes last, and cannot be resumed."""
-    from comlad_server.checkpoints import has_checkpoint  # late, for the process beside a run
+    """Wait until a run has written its summary and cannot be resumed."""
+    from comlad_server.checkpoints import has_checkpoint  # keeps the side process small
 
     is_stopped = False
 
@@ -158,47 +141,38 @@ def _wait_for(directory: Path) -> WaitForEnd:
 
 
 def _read_study(directory: Path) -> list[tuple[TrackedRun, list[dict[str, float]]]]:
-    """Each run of a study, and its numbers at each evaluation by the names of `Totals.row`."""
+    """Each run of a study, with its values at each evaluation named as in `Totals.row`."""
     file = directory / "results.json"
     try:
         study = json.loads(file.read_text("utf-8"))
-        return [
-            (_run_of_study(study["name"], run, file), _evaluations(run)) for run in study["runs"]
-        ]
+        return [_read_study_run(study["name"], run, file) for run in study["runs"]]
     except (OSError, UnicodeDecodeError) as error:
         raise unreadable(file, error) from error
     except (KeyError, TypeError, ValueError) as error:
-        raise ConfigError(f"{file}: not written by comlad study ({error!r})") from error
+        message = f"{file} was not written by comlad study ({error!r})"
+        raise ConfigError(message, code="unreadable") from error
 
 
-def _run_of_study(study: str, run: Mapping[str, Any], file: Path) -> TrackedRun:
+def _read_study_run(
+    study: str, run: Mapping[str, Any], file: Path
+) -> tuple[TrackedRun, list[dict[str, float]]]:
     name = ", ".join([*run["labels"].values(), f"seed {run['seed']}"])
-    return TrackedRun(
-        name,
-        {"study": study, **run["labels"], "seed": run["seed"]},
-        file.parent / "tensorboard" / name.replace("/", "|"),
-        file.stat().st_mtime,
-    )
-
-
-def _evaluations(run: Mapping[str, Any]) -> list[dict[str, float]]:
+    parameters = {"study": study, **run["labels"], "seed": run["seed"]}
+    directory = file.parent / "tensorboard" / name.replace("/", "|")
     columns = {
+        key: [math.nan if x is None else x for x in of] for key, of in run["metrics"].items()
+    }
+    columns |= {
         "rounds": run["rounds"],
-        **run["metrics"],
         "up_message_bytes": run["uplink"],
         "seconds": run["seconds"],
     }
-    return [
-        {
-            name: math.nan if value is None else value
-            for name, value in zip(columns, row, strict=True)
-        }
-        for row in zip(*columns.values(), strict=True)
-    ]
+    rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+    return TrackedRun(name, parameters, directory, file.stat().st_mtime), rows
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """The keys of nested tables as `coding.load`; lists as text."""
+    """Flatten nested tables into keys such as `coding.load`; lists become JSON."""
     for key, value in table.items():
         if isinstance(value, Mapping):
             yield from _flatten(value, f"{prefix}{key}.")
@@ -207,7 +181,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
 
 
 def _main(link: socket, kind: Kind, directory: str) -> None:
-    """Track a run until the socket ends."""
+    """Log a run until the parent closes the socket."""
     track_run(Path(directory), kind, lambda seconds: any(select([link], [], [], seconds)))
 
 

@@ -1,33 +1,26 @@
-"""TensorBoard, MLflow and Weights & Biases: how a run is written to each."""
+"""Adapters for TensorBoard, MLflow and Weights & Biases."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, Protocol
 
-from comlad.config import invalid
+from comlad.errors import ConfigError
 
 __all__ = ["Kind", "TrackedRun", "check_installed", "open_tracker"]
 
 Kind = Literal["tensorboard", "mlflow", "wandb"]
 
-# At the end of the names of our event files, which a later call replaces.
+# Marks our event files, so that logging a run again replaces only those.
 _SUFFIX = ".comlad"
 
 
 @dataclass(frozen=True, slots=True)
 class TrackedRun:
-    """What a tracker shows of a run besides its rounds.
-
-    Args:
-        name: The name.
-        parameters: Of its experiment, by name.
-        directory: Where the file for TensorBoard is written.
-        started: Unix time.
-    """
+    """The metadata of a run. TensorBoard writes to `directory`; `started` is a Unix time."""
 
     name: str
     parameters: Mapping[str, str | int | float | bool]
@@ -36,39 +29,34 @@ class TrackedRun:
 
 
 class Tracker(Protocol):
-    """A run in a tracker; `location` tells where it is shown."""
+    """An open run in a tracker; `location` says where to view it."""
 
     location: str
 
     def log(self, rounds: int, values: Mapping[str, float]) -> None:
-        """Add numbers by name after so many rounds, with `seconds` since the start among them."""
+        """Log the values after this many rounds; they include the elapsed `seconds`."""
 
     def close(self) -> None:
         """Wait until everything is stored."""
 
 
 def check_installed(kind: Kind, option: str) -> None:
-    """Raise ConfigError unless the package of the tracker that an option names is installed."""
+    """Raise ConfigError if the tracker's package is not installed."""
     package = "tensorboardX" if kind == "tensorboard" else kind
     if find_spec(package) is None:
-        requirement = f"needs {package}, which is not installed: pip install {package}"
-        raise invalid(option, kind, requirement)
+        message = f"{option} {kind} requires {package}; install it with: pip install {package}"
+        raise ConfigError(message, key=option, code="not-installed")
 
 
 def open_tracker(kind: Kind, run: TrackedRun) -> Tracker:
-    """Start a run in a tracker."""
-    match kind:
-        case "tensorboard":
-            return _TensorBoard(run)
-        case "mlflow":
-            return _MLflow(run)
-        case "wandb":
-            return _WandB(run)
+    trackers: dict[Kind, Callable[[TrackedRun], Tracker]]
+    trackers = {"tensorboard": _TensorBoard, "mlflow": _MLflow, "wandb": _WandB}
+    return trackers[kind](run)
 
 
 @contextmanager
 def _hidden(module: str) -> Iterator[None]:
-    """Let an optional import of the module fail, unless it is imported already."""
+    """Make imports of the module fail, unless it is already imported."""
     if module in sys.modules:
         yield
         return
@@ -81,7 +69,7 @@ def _hidden(module: str) -> Iterator[None]:
 
 class _TensorBoard:
     def __init__(self, run: TrackedRun) -> None:
-        with _hidden("torch"):  # imported for one type only: 1.6 s and 219 MB
+        with _hidden("torch"):  # tensorboardX would spend 1.6 s and 219 MB on it for one type
             from tensorboardX import SummaryWriter
             from tensorboardX.proto.summary_pb2 import Summary
             from tensorboardX.summary import hparams
@@ -91,8 +79,8 @@ class _TensorBoard:
         self.location = str(run.directory)
         self._started, self._summary = run.started, Summary
         self._writer = SummaryWriter(self.location, flush_secs=5, filename_suffix=_SUFFIX)
-        # Not add_hparams, which starts a second run. Without the first of the three, TensorBoard
-        # collects the parameters and metrics of all runs, which may differ.
+        # add_hparams would start a second run. Omitting the first summary makes TensorBoard collect
+        # parameter and metric names from all runs, which may differ.
         _, *session = hparams(dict(run.parameters), {})
         for summary in session:
             self._writer.file_writer.add_summary(summary)
@@ -100,7 +88,7 @@ class _TensorBoard:
     def log(self, rounds: int, values: Mapping[str, float]) -> None:
         time = self._started + values["seconds"]  # TensorBoard's "relative" is then the run's time
         scalars = [self._summary.Value(tag=name, simple_value=of) for name, of in values.items()]
-        # All in one event: add_scalar, once for each, takes several times as long.
+        # One event for all values is several times faster than one add_scalar call per value.
         self._writer.file_writer.add_summary(self._summary(value=scalars), rounds, time)
 
     def close(self) -> None:
@@ -117,7 +105,7 @@ class _MLflow:
         mlflow.log_params(dict(run.parameters))
 
     def log(self, rounds: int, values: Mapping[str, float]) -> None:
-        # Asynchronously, since it sends many at once then.
+        # Asynchronous logging sends the metrics in batches.
         self._mlflow.log_metrics(dict(values), step=rounds, synchronous=False)
 
     def close(self) -> None:

@@ -22,14 +22,14 @@ from comlad_lab.view._status_text import Show, live_table, status_line
 __all__ = ["WatchError", "watch"]
 
 _METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
-# Without STOPPED: another server may resume a stopped run.
+# STOPPED is not final: another server may resume the run.
 _FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
 _ONCE_TIMEOUT_S = 5.0
 _LINE_INTERVAL_S = 2.0
 
 
 class WatchError(ComladError):
-    """The server does not answer or refuses the watcher, or the watched run has failed."""
+    """The server is unreachable or rejects the watcher, or the watched run failed."""
 
 
 def watch(
@@ -40,26 +40,24 @@ def watch(
     once: bool = False,
     as_json: bool = False,
 ) -> None:
-    """Show the status of a run until it ends; waits for a server that is not there yet.
+    """Show the status of a run until it ends; waits for a server that has not started yet.
 
     Args:
-        server: HOST:PORT.
-        keys: Directory of the watcher's key, or of all keys; None: no TLS.
-        insecure: Allow a connection without TLS to another machine.
+        keys: The directory with the watcher's certificate, or with all certificates.
+        insecure: Allow a connection to another machine without TLS.
         once: Show one status and return.
-        as_json: Print each status as a JSON object on a line of its own.
-
-    Raises:
-        ConfigError: The options contradict each other.
-        WatchError: The server refuses, does not answer to `once`, or the run failed.
     """
     check_address("watch", server)
     if keys is not None and insecure:
-        raise ConfigError("--insecure: must not be combined with --keys")
+        raise ConfigError(
+            "--insecure cannot be used with --keys", key="--insecure", code="conflict"
+        )
     if keys is None and not insecure and not is_loopback(server):
         raise ConfigError(
-            f"{server}: needs --keys DIR, or --insecure if the whole network is trusted; only "
-            "servers on this machine need neither"
+            f"{server} is a remote server: pass --keys DIR to connect with TLS, or --insecure if "
+            "you trust the whole network",
+            key="--keys",
+            code="missing",
         )
     keys = None if keys is None else read_keys(keys, WATCHER).directory
     with _display(as_json, once) as show:
@@ -73,7 +71,7 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
     timeout_s = _ONCE_TIMEOUT_S if once else None
     connector = Connector(server, keys, timeout_s)
     while True:
-        reason = "it has ended the call"
+        reason = "the server ended the call"
         try:
             async with connector.connected() as channel:
                 call = channel.unary_stream(
@@ -85,17 +83,16 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
                     if once or status.state in _FINAL_STATES:
                         return status
         except ServerRefusedError as error:
-            raise WatchError(f"the server at {server} refused: {error}") from error
+            raise WatchError(f"the server at {server} refused the connection: {error}") from error
         except NoServerError as error:
-            raise WatchError(str(error)) from error
+            raise WatchError(str(error), code="unavailable") from error
         except grpc.aio.AioRpcError as error:
             if once or not is_transient(error):
-                raise WatchError(
-                    f"the server at {server} refused: {error.code().name}: {error.details()}"
-                ) from error
+                reason = f"{error.code().name}: {error.details()}"
+                raise WatchError(f"the request to {server} failed: {reason}") from error
             reason = str(error.details())
         if once:
-            raise WatchError(f"the server at {server} is shutting down")
+            raise WatchError(f"the server at {server} is shutting down", code="unavailable")
         show(None)
         connector.failed(reason)
 
@@ -104,7 +101,8 @@ def _read_status(response: pb.WatchResponse) -> RunStatus:
     try:
         return RunStatus.from_json(json.loads(response.json))
     except (KeyError, TypeError, ValueError) as error:
-        raise WatchError("unknown status: the server must have this version of comlad") from error
+        message = "cannot read the server's status; use the same comlad version as the server"
+        raise WatchError(message, code="mismatch") from error
 
 
 @contextmanager
@@ -133,7 +131,7 @@ class LinePrinter:
 
     def show(self, status: RunStatus | None) -> None:
         now = time.monotonic()
-        if status is None:  # the log tells of the lost connection
+        if status is None:  # the lost connection is already logged
             self._state = None
         elif status.state != self._state or now - self._printed_s >= _LINE_INTERVAL_S:
             self._printed_s, self._state = now, status.state

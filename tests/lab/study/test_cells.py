@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import ConfigError
@@ -123,7 +124,7 @@ def test_marks_nothing_if_all_are_equal(tmp_path: Path) -> None:
 def test_names_the_function_that_failed(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def fall(run): return run.metrics['los'][0]\n")
 
-    with pytest.raises(ConfigError, match=r"own\.py:fall failed: .*los"):
+    with pytest.raises(ConfigError, match=r"own\.py:fall .*'los'"):
         cells_of(tmp_path, 'value = "own.py:fall"', [1, 2, 3, 4])
 
 
@@ -182,7 +183,7 @@ class TestCommonTarget:
     def test_must_be_of_a_metric(self, tmp_path: Path) -> None:
         runs = {"mean": result(loss=[9, 5]), "median": result(loss=[9, 7])}
 
-        with pytest.raises(ConfigError, match="value = 'seconds': must be a metric"):
+        with raises("conflict", "table.value"):
             rules(tmp_path, 'target = "common"\nvalue = "seconds"', **runs)
 
 
@@ -201,7 +202,7 @@ def test_a_run_that_failed_is_the_worst(tmp_path: Path) -> None:
 
 
 def test_refuses_values_that_runs_do_not_have(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"\[table\] value = 'los': must be one of loss, uplink"):
+    with raises("unknown-name", "table.value"):
         cells_of(tmp_path, 'value = "los"', [1, 2, 3, 4])
 
 

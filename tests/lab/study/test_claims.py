@@ -1,23 +1,23 @@
 """Claims about the results of a study."""
 
 import math
-import re
 from pathlib import Path
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from study_samples import made_up, result, study_of
 
-from comlad.errors import ConfigError
-from comlad_lab.study import Claim, Comparison, Results, RunResult
-from comlad_lab.study._claims import Verdict, judge
+from comlad.errors import ErrorCode
+from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
+from comlad_lab.study._claims import ClaimResult, judge
 from comlad_lab.study._result_tables import claims_table
 
 
-def verdict(*values: list[float], **options: object) -> Verdict:
+def verdict(*values: list[float], **options: object) -> ClaimResult:
     """A claim with a comparison "a / b" for each list of values."""
     comparisons = [Comparison("a / b", np.array(own), **options) for own in values]  # type: ignore[arg-type]
-    return Verdict(Claim("text", *comparisons), {})
+    return ClaimResult(Claim("text", *comparisons), {})
 
 
 def test_holds_if_the_mean_is_below_the_limit() -> None:
@@ -47,14 +47,14 @@ def test_says_what_was_measured(values: list[float], text: str) -> None:
 def test_describes_only_those_of_many_comparisons_that_fail() -> None:
     found = verdict([0.5], [2.0], [0.25], [0.75])
 
-    assert found.measured == "a / b: 2 (0 of 1 seeds) (those that fail, of 4 comparisons)"
+    assert found.measured == "a / b: 2 (0 of 1 seeds) (1 failing of 4 comparisons)"
 
 
 def test_explains_only_comparisons_that_fail() -> None:
     one = Comparison("a", np.array([0.5]), reason="not this")
     other = Comparison("b", np.array([2.0]), reason="but this")
 
-    assert Verdict(Claim("text", one, other, other), {}).reasons == ["but this"]
+    assert ClaimResult(Claim("text", one, other, other), {}).reasons == ["but this"]
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def broken(results):
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 
 
-def results_of(directory: Path, mean: RunResult, claims: str = "own.py") -> Results:
+def results_of(directory: Path, mean: RunResult, claims: str = "own.py") -> StudyResults:
     """Results of a mean, and of a median whose loss stays 4."""
     (directory / "own.py").write_text(CLAIMS)
     study = study_of(directory, RULES, claims=claims, claims_after=[1, 2, 3])
@@ -134,20 +134,25 @@ def test_a_run_that_diverged_has_an_infinite_loss(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("function", "message"),
+    ("function", "code", "fact"),
     [
-        ("misspelt", ": unknown labels 'media': did you mean 'median'? one of mean, median"),
-        ("unmeasured", ": value = 'los': must be one of loss"),
-        ("elsewhere", ": unknown axis 'rul': did you mean 'rule'?"),
-        ("selected", ": unknown rule 'meen': did you mean 'mean'?"),
-        ("broken", " failed: ZeroDivisionError"),
+        ("misspelt", "unknown-name", "'median'"),
+        ("unmeasured", "unknown-name", "'los'"),
+        ("elsewhere", "unknown-name", "'rule'"),
+        ("selected", "unknown-name", "'mean'"),
+        ("broken", "failed", "ZeroDivisionError"),
     ],
 )
-def test_names_what_is_wrong_in_a_function(function: str, message: str, tmp_path: Path) -> None:
+def test_names_what_is_wrong_in_a_function(
+    function: str, code: ErrorCode, fact: str, tmp_path: Path
+) -> None:
     results = results_of(tmp_path, result(loss=[9, 1]), f"own.py:{function}")
 
-    with pytest.raises(ConfigError, match=re.escape(f"own.py:{function}{message}")):
+    with raises(code) as caught:
         judge(results)
+
+    assert f"own.py:{function}" in str(caught.value)
+    assert fact in str(caught.value)
 
 
 def test_results_can_be_reduced_to_labels(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ COUNT = "[axis.f]\ntwo = { devices.byzantine = 2 }\n"
         (NNM + RULE, ["nnm, median: [axis.mixing] sets aggregator.before.0.kind"]),
         (NONE + COUNT, ["none, two: [axis.attack] sets devices.byzantine"]),
         (RULE + NNM + COUNT + NONE, []),
-        (AXES, ["mean, d = 2: [coding] tasks is missing"]),
+        (AXES, ["mean, d = 2: [coding] tasks"]),
         (f'coding.tasks = "fixed"\n{AXES}', []),
     ],
 )

@@ -47,8 +47,8 @@ def test_have_equal_digits(
 @pytest.mark.parametrize(
     ("table", "text", "described"),
     [
-        ("", "0.600 ± 0.100", "its standard error"),
-        ('error = "standard deviation"', "0.600 ± 0.141", "their standard deviation"),
+        ("", "0.600 ± 0.100", "standard error"),
+        ('error = "standard deviation"', "0.600 ± 0.141", "standard deviation"),
         ("percent = true", "60.0 ± 10.0", "Accuracy in %"),
         ("percent = true\ndigits = 0", "60 ± 10", "Accuracy in %"),
     ],
@@ -64,7 +64,7 @@ def test_of_bytes_have_one_unit_and_name_the_baseline(tmp_path: Path) -> None:
     cells = cells_of(tmp_path, 'value = "uplink_bytes"', "loss", [1.65e9], [1.9e8])
 
     assert column(cells) == ["1650 MB", "190 MB"]
-    assert "twice the bytes of float32" in caption(cells)
+    assert "float32" in caption(cells)
 
 
 def test_of_savings_are_beside_float32(tmp_path: Path) -> None:

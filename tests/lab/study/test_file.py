@@ -1,13 +1,13 @@
 """Study files: axes, seeds, tables, and what is refused."""
 
-import re
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 from study_samples import AXES, EXPERIMENT, study_of, written
 
 from comlad.attacks import ATTACKS
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 from comlad_lab.study import Changes, read_study
 from comlad_lab.study._file import Links
 from comlad_lab.study._options import TableOptions
@@ -81,7 +81,7 @@ class TestFrom:
         (tmp_path / "a.toml").write_text('from = "b.toml"\n')
         (tmp_path / "b.toml").write_text('from = "a.toml"\n')
 
-        with pytest.raises(ConfigError, match=r"from = 'b.toml': must be a file without"):
+        with raises("invalid-value", "from"):
             read_study(tmp_path / "a.toml")
 
 
@@ -145,13 +145,13 @@ class TestNetwork:
     def test_needs_processes(self, tmp_path: Path) -> None:
         study = study_of(tmp_path, '[network]\nuplink = "1mbit"\n')
 
-        with pytest.raises(ConfigError, match=r"\[network\] engine = 'inprocess': must be"):
+        with raises("conflict", "network"):
             list(study.variants())
 
     def test_refuses_what_is_no_rate(self, tmp_path: Path) -> None:
         study = study_of(tmp_path, "[network]\nuplink = '5'\n", engine="processes")
 
-        with pytest.raises(ConfigError, match=r"5.*must be a rate"):
+        with raises("invalid-value"):
             list(study.variants())
 
 
@@ -166,41 +166,35 @@ def test_options_change_a_study(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("text", "code", "key"),
     [
-        ("seed = 3\n", "unknown key 'seed'"),
-        ("seeds = 0\n", "seeds = []: must be at least one"),
-        ("seeds = [1, 1]\n", "seeds = [1, 1]: must be different numbers"),
-        ('name = "a/b"\n', "name = 'a/b': must be that of a file"),
-        ('engine = "dask"\n', "engine = 'dask'"),
-        ("[axis]\nrule = 3\n", "must be a table, [axis.rule]"),
-        ("[axis.rule]\n", "[axis.rule] = {}: must have lines"),
-        ('[axis.rounds]\n"T = 3" = {}\n', "axis = 'rounds': must not be a column"),
-        ('[axis.rule]\n"mean" = 3\n', "must be a table with changes"),
-        ('[axis.rule]\n"mean" = { seed = 3 }\n', "seed cannot be varied"),
-        ('[axis.rule]\nevery = "rules"\n', "[axis.rule] every 'rules'"),
-        ('[axis.rule]\n"mean" = {}\n[table]\nrows = "rules"\n', "unknown axis 'rules'"),
-        ('[axis.rule]\n"mean" = {}\n[tune]\naxis = "step"\n', "unknown axis 'step'"),
-        (
-            '[axis.rule]\n"mean" = {}\n[table]\nrows = "rule"\nworst = "rule"\n',
-            "axis = 'rule': must be named once",
-        ),
-        ("[table]\nlast = 1.0\n", "last = 1.0: must be from 0 to less than 1"),
-        ("[table]\nlast = 0.5\ntarget = 2.0\n", "must be left out with `last` or a target"),
-        (
-            '[axis.rule]\n"mean" = {}\n[table]\nvalue = ["loss"]\ncolumns = "rule"\n',
-            "must be left out if value is a list",
-        ),
-        ('[table]\nvalue = "nowhere.py:f"\n', "[table] value = 'nowhere.py:f'"),
-        ("[table]\nrow = 3\n", "[table] unknown key 'row': did you mean 'rows'?"),
-        ('claims = "nowhere.py"\n', "nowhere.py"),
+        ("seed = 3", "unknown-name", "seed"),
+        ("seeds = 0", "invalid-value", "seeds"),
+        ("seeds = [1, 1]", "invalid-value", "seeds"),
+        ('name = "a/b"', "invalid-value", "name"),
+        ('engine = "dask"', "invalid-value", "engine"),
+        ("[axis]\nrule = 3", "wrong-type", "axis.rule"),
+        ("[axis.rule]", "missing", "axis.rule"),
+        ('[axis.rounds]\n"T = 3" = {}', "conflict", "axis.rounds"),
+        ("[axis.rule]\nmean = 3", "wrong-type", "axis.rule"),
+        ("[axis.rule]\nmean = { seed = 3 }", "conflict", "axis.rule"),
+        ('[axis.rule]\nevery = "rules"', "unknown-name", "axis.rule.every"),
+        ('[axis.rule]\nmean = {}\n[table]\nrows = "rules"', "unknown-name", "axis"),
+        ('[axis.rule]\nmean = {}\n[tune]\naxis = "step"', "unknown-name", "axis"),
+        ('[axis.rule]\nmean = {}\n[table]\nrows = "rule"\nworst = "rule"', "conflict", "axis.rule"),
+        ("[table]\nlast = 1.0", "invalid-value", "table.last"),
+        ("[table]\nlast = 0.5\ntarget = 2.0", "conflict", "table.last"),
+        ('[table]\nvalue = ["loss"]\ncolumns = "rule"', "conflict", "table.columns"),
+        ('[table]\nvalue = "nowhere.py:f"', "unreadable", "table.value"),
+        ("[table]\nrow = 3", "unknown-name", "table.row"),
+        ('claims = "nowhere.py"', "unreadable", "claims"),
     ],
 )
-def test_names_what_is_wrong(text: str, message: str, tmp_path: Path) -> None:
+def test_names_what_is_wrong(text: str, code: ErrorCode, key: str, tmp_path: Path) -> None:
     path = tmp_path / "wrong.toml"
     path.write_text(text)
 
-    with pytest.raises(ConfigError, match=re.escape(message)):
+    with raises(code, key):
         read_study(path)
 
 
@@ -208,12 +202,12 @@ def test_names_what_is_wrong(text: str, message: str, tmp_path: Path) -> None:
 def test_a_function_gets_the_whole_run(key: str, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def final(run): return run.value('loss')\n")
 
-    with pytest.raises(ConfigError, match=r"own\.py:final': must be a metric with `at` or `last`"):
+    with raises("conflict", "table.value"):
         study_of(tmp_path, f'[table]\nvalue = "own.py:final"\n{key}\n')
 
 
 def test_the_study_sets_seeds_and_names(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--set = 'seed=3': must not set the seed"):
+    with raises("conflict", "--set"):
         read_study(written(tmp_path), ["seed=3"])
 
 

@@ -10,18 +10,19 @@ from typing import Any
 
 import pytest
 import study_samples
+from expected_errors import raises
 from parity import run_simulated
 from study_samples import AXES, made_up, result, study_of
 
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import RoundError
 from comlad.experiment import prepare, read_experiment
 from comlad_lab.study import (
     Changes,
     Report,
-    Results,
     RunOptions,
     RunResult,
     Study,
+    StudyResults,
     _runner,
     run_study,
     tabulate_runs,
@@ -49,14 +50,14 @@ def outcome(rule: str, load: str, seed: int) -> RunResult:
     return result(accuracy=[0.1, last], loss=[9, 1 - last])
 
 
-def written(directory: Path, tables: str = "", **keys: Any) -> tuple[Path, Results]:
+def written(directory: Path, tables: str = "", **keys: Any) -> tuple[Path, StudyResults]:
     results = made_up(study_of(directory, AXES + tables, **keys), outcome)
     Report(results, "comlad study rules.toml").write(directory / "out")
     return directory / "out", results
 
 
 @pytest.fixture(scope="module")
-def complete(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Results]:
+def complete(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, StudyResults]:
     """The files and results of a study with all that a page can have; read only."""
     directory = tmp_path_factory.mktemp("complete")
     (directory / "own.py").write_text(CLAIMS)
@@ -68,7 +69,9 @@ def read_csv(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-def test_writes_a_table_for_a_page_a_paper_and_a_program(complete: tuple[Path, Results]) -> None:
+def test_writes_a_table_for_a_page_a_paper_and_a_program(
+    complete: tuple[Path, StudyResults],
+) -> None:
     out, _ = complete
 
     assert (out / "table.md").read_text().splitlines() == [
@@ -90,7 +93,7 @@ def test_writes_a_table_for_a_page_a_paper_and_a_program(complete: tuple[Path, R
     assert float(rows[0]["mean"]) == 0.505
 
 
-def test_writes_a_row_for_each_run(complete: tuple[Path, Results]) -> None:
+def test_writes_a_row_for_each_run(complete: tuple[Path, StudyResults]) -> None:
     out, _ = complete
 
     rows = read_csv(out / "results.csv")
@@ -104,7 +107,7 @@ def test_writes_a_row_for_each_run(complete: tuple[Path, Results]) -> None:
     assert [row["failure"] for row in rows[1:3]] == ["", "It diverged."]
 
 
-def test_writes_everything_as_json(complete: tuple[Path, Results]) -> None:
+def test_writes_everything_as_json(complete: tuple[Path, StudyResults]) -> None:
     out, results = complete
 
     found = json.loads((out / "results.json").read_text())
@@ -119,7 +122,7 @@ def test_writes_everything_as_json(complete: tuple[Path, Results]) -> None:
     assert short["runs"][0]["metrics"] == {"accuracy": [0.5], "loss": [0.5]}
 
 
-def test_writes_a_page(complete: tuple[Path, Results]) -> None:
+def test_writes_a_page(complete: tuple[Path, StudyResults]) -> None:
     out, _ = complete
 
     page = (out / "rules.md").read_text()
@@ -127,8 +130,8 @@ def test_writes_a_page(complete: tuple[Path, Results]) -> None:
     assert "| No | **no** | b: 2.000 ± 0.000 (0 of 2 seeds) |" in page
     assert "- *No*: Because." in page
     assert (out / "table.md").read_text() in page
-    assert "Accuracy after 1 rounds: mean of 2 seeds ± its standard error." in page
-    assert "Runs that failed:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
+    assert "Accuracy after 1 rounds: mean ± standard error over 2 seeds." in page
+    assert "Failed runs:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
     assert "`comlad study rules.toml`: 8 runs;" in page
     for figure in ("curves.png", "heatmap.png"):
         assert (out / figure).read_bytes().startswith(PNG)
@@ -136,7 +139,7 @@ def test_writes_a_page(complete: tuple[Path, Results]) -> None:
 
 
 def test_refuses_curves_that_runs_do_not_have(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="curves = 'los': must be one of accuracy, loss"):
+    with raises("unknown-name", "curves"):
         written(tmp_path, curves=["los"])
 
 
@@ -179,7 +182,7 @@ def test_shows_bytes_by_layer_of_device_processes(tmp_path: Path) -> None:
 
 
 def test_prints_tables_and_claims(
-    complete: tuple[Path, Results], capsys: pytest.CaptureFixture[str]
+    complete: tuple[Path, StudyResults], capsys: pytest.CaptureFixture[str]
 ) -> None:
     out, results = complete
 
@@ -266,11 +269,11 @@ class TestFinishedRuns:
         assert [row["experiment"] for row in rows] == [str(runs[0]), str(copy)]
 
     def test_must_have_the_same_seeds(self, runs: list[Path], tmp_path: Path) -> None:
-        with pytest.raises(ConfigError, match=r"seeds = 'd = 1: 0, 1; d = 2: 0': must be the same"):
+        with raises("mismatch", "seeds"):
             tabulate_runs(runs[:3], tmp_path / "out")
 
     def test_must_be_there(self, tmp_path: Path) -> None:
-        with pytest.raises(ConfigError, match="does not exist"):
+        with raises("unreadable"):
             tabulate_runs([tmp_path], tmp_path / "out")
 
 
@@ -280,7 +283,7 @@ def test_ends_with_an_error_if_every_run_failed(
     monkeypatch.setattr(_runner, "worker_processes", study_samples.thread)
     path = study_samples.written(tmp_path)
 
-    with pytest.raises(RoundError, match="every run failed"):
+    with raises("failed", error=RoundError):
         run_study(path, Changes(["step.learning_rate=1e200"]), RunOptions(jobs=1), out=tmp_path)
 
-    assert "no longer finite" in (tmp_path / "rules.md").read_text()
+    assert "Failed runs" in (tmp_path / "rules.md").read_text()

@@ -7,16 +7,17 @@ from pathlib import Path
 
 import pytest
 import study_samples
+from expected_errors import raises
 from study_samples import result, study_of, thread
 
 from comlad.attacks import ATTACKS
-from comlad.errors import ConfigError
-from comlad_lab.study import Report, Results, RunOptions, RunResult, _runner, complete_study
+from comlad.errors import ErrorCode
+from comlad_lab.study import Report, RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._result_tables import search_rows
 from comlad_lab.study._workers import Job
 
 Outcome = Callable[[Job], RunResult]
-Searching = Callable[..., Results]
+Searching = Callable[..., StudyResults]
 
 
 @pytest.fixture
@@ -24,7 +25,9 @@ def search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Searching:
     """A function that completes a study; an outcome takes the place of training."""
     monkeypatch.setattr(_runner, "worker_processes", thread)
 
-    def complete(tables: str, outcome: Outcome | None = None, shard: str | None = None) -> Results:
+    def complete(
+        tables: str, outcome: Outcome | None = None, shard: str | None = None
+    ) -> StudyResults:
         if outcome is not None:
             monkeypatch.setattr(study_samples, "compute", outcome)
         study = study_of(tmp_path, f"[search]\n{tables}")
@@ -35,7 +38,7 @@ def search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Searching:
     return complete
 
 
-def chosen(results: Results) -> dict[str, str]:
+def chosen(results: StudyResults) -> dict[str, str]:
     return {label: str(trial) for trial in results.trials for label in trial.chosen_as}
 
 
@@ -127,16 +130,18 @@ def test_starts_from_the_attacks_of_the_file_with_the_tuned_parameter(search: Se
 
 
 @pytest.mark.parametrize(
-    ("tables", "shard", "message"),
+    ("tables", "shard", "code", "key"),
     [
-        ("budget = -1", None, r"\[search\] budget = -1"),
-        ("[table]\nvalue = 'los'", None, "value = 'los'"),
-        ("by = 'los'", None, "by = 'los'"),
-        ("[axis.attack]\nsearched = {}", None, "must be left to search"),
-        ("[axis.f]\nnone = { devices.byzantine = 0 }", None, "must be at least 1 with search"),
-        ("", "1/2", "--shard"),
+        ("budget = -1", None, "invalid-value", "search.budget"),
+        ("[table]\nvalue = 'los'", None, "unknown-name", "table.value"),
+        ("by = 'los'", None, "unknown-name", "search.by"),
+        ("[axis.attack]\nsearched = {}", None, "conflict", "axis.attack"),
+        ("[axis.f]\nnone = { devices.byzantine = 0 }", None, "conflict", "devices.byzantine"),
+        ("", "1/2", "conflict", "--shard"),
     ],
 )
-def test_refuses(search: Searching, tables: str, shard: str | None, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses(
+    search: Searching, tables: str, shard: str | None, code: ErrorCode, key: str
+) -> None:
+    with raises(code, key):
         search(tables, lambda job: result(loss=[1, 1]), shard)

@@ -4,10 +4,10 @@ import csv
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 from study_samples import made_up, result, study_of
 
-from comlad.errors import ConfigError
-from comlad_lab.study import Report, Results, RunResult
+from comlad_lab.study import Report, RunResult, StudyResults
 from comlad_lab.study._tuning import Choices
 
 GRID = """
@@ -29,7 +29,7 @@ ACCURACIES = {
 }
 
 
-def grid(directory: Path, keys: str = "") -> Results:
+def grid(directory: Path, keys: str = "") -> StudyResults:
     """Results whose loss is lowest where the accuracy is worst."""
 
     def outcome(threat: str, step: str, seed: int) -> RunResult:
@@ -59,7 +59,7 @@ def test_ignores_an_attack_under_which_every_label_fails(tmp_path: Path) -> None
     results = grid(tmp_path)
     failed = {labels: [RunResult(failure="no")] * 2 for labels in results.runs if "ALIE" in labels}
 
-    assert Choices(Results(results.study, {**results.runs, **failed})).methods[()].label == "1"
+    assert Choices(StudyResults(results.study, {**results.runs, **failed})).methods[()].label == "1"
 
 
 def test_chooses_for_each_number_of_byzantine_devices(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_reports_the_grid(
 ) -> None:
     tuning = grid(tmp_path, "worst = []")
     final = made_up(tuning.study.with_choice(Choices(tuning).labels()), lambda *_: result(loss=[9]))
-    report = Report(Results(final.study, final.runs, tuning))
+    report = Report(StudyResults(final.study, final.runs, tuning))
     monkeypatch.setattr(report, "figures", dict)
 
     report.write(tmp_path)
@@ -93,7 +93,7 @@ def test_reports_the_grid(
 
 
 def test_refuses_an_unknown_axis(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="unknown axis 'thread'"):
+    with raises("unknown-name", "axis"):
         grid(tmp_path, 'worst = "thread"')
 
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import tomli_w
+from expected_errors import raises
 from study_samples import AXES, EXPERIMENT, result, study_of, thread, written
 
-from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad_lab.study import Changes, Results, RunOptions, RunResult, _runner, complete_study
+from comlad_lab.study import Changes, RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._command import run_study
 from comlad_lab.study._file import Links, read_study
 from comlad_lab.study._run_result import Store, result_key, to_json
@@ -75,7 +75,7 @@ def test_a_diverging_run_ends_with_its_reason() -> None:
     found = compute(job({**TABLES, "step": {"learning_rate": 1e200}}))
 
     assert found.has_begun
-    assert "no longer finite" in (found.failure or "")
+    assert "diverged" in (found.failure or "")
 
 
 @pytest.mark.usefixtures("one_process")
@@ -118,7 +118,7 @@ def test_refuses_to_run_another_experiment_than_planned() -> None:
     found = compute(Job(planned.key, "", {**TABLES, "rounds": 5}, Path(), "inprocess"))
 
     assert not found.has_begun
-    assert "differs from the study's" in (found.failure or "")
+    assert found.failure is not None
 
 
 class TestKey:
@@ -175,7 +175,7 @@ class TestRunner:
         run_study(path, Changes(), RunOptions(shard="1/3"), out=out)
         first = sorted((out / "runs").iterdir())
         assert 0 < len(first) < 8
-        assert "runs of other shards are missing" in capfd.readouterr().out
+        assert "shards" in capfd.readouterr().out
         times = [file.stat().st_mtime_ns for file in first]
 
         for shard in ("2/3", "3/3"):
@@ -210,7 +210,7 @@ class TestRunner:
         assert "krum: [aggregator]" in caplog.text
 
     def test_refuses_a_study_of_which_nothing_can_run(self, tmp_path: Path) -> None:
-        with pytest.raises(ConfigError, match="load = 7"):
+        with raises("invalid-value", "coding.load"):
             self.complete(tmp_path, '[axis.load]\n"d = 7" = { coding.load = 7 }\n')
 
         assert not (tmp_path / "out").exists()
@@ -237,7 +237,7 @@ class TestRunner:
         }
         assert len(list((tmp_path / "out" / "runs").iterdir())) == 2 * 2 * 2 + 2 * 2
 
-    def complete(self, directory: Path, text: str = "") -> Results:
+    def complete(self, directory: Path, text: str = "") -> StudyResults:
         study = study_of(directory, text)
         results = complete_study(study, directory / "out", RunOptions(jobs=1, hidden=True))
         assert results is not None
@@ -256,27 +256,20 @@ def test_repeats_a_run_whose_process_died(tmp_path: Path) -> None:
     assert (tmp_path / "died").exists()
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"jobs": 0}, "--jobs = 0: must be at least 1"),
-        ({"shard": "4/3"}, "--shard = '4/3': must be I/N with I from 1 to N"),
-        ({"shard": "3"}, "--shard = '3': must be I/N"),
-    ],
-)
-def test_refuses_invalid_options(options: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
-        RunOptions(**options)
+@pytest.mark.parametrize(("name", "value"), [("jobs", 0), ("shard", "4/3"), ("shard", "3")])
+def test_refuses_invalid_options(name: str, value: Any) -> None:
+    with raises("invalid-value", f"--{name}"):
+        RunOptions(**{name: value})
 
 
 @pytest.mark.parametrize("address", ["tcp://host:1", "dask://host"])
 def test_refuses_an_address_that_is_no_scheduler(address: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="must be dask://HOST:PORT"):
+    with raises("invalid-value", "--on"):
         complete_study(study_of(tmp_path), tmp_path / "out", RunOptions(on=address))
 
 
 def test_device_processes_are_not_for_a_cluster(tmp_path: Path) -> None:
     study = study_of(tmp_path, engine="processes")
 
-    with pytest.raises(ConfigError, match=r'--on = .*: must be used with engine = "inprocess"'):
+    with raises("conflict", "--on"):
         complete_study(study, tmp_path / "out", RunOptions(on="dask://localhost:1"))

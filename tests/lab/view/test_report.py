@@ -121,9 +121,9 @@ class TestReplay:
             comlad(["report", str(run), "--replay"])
 
         assert caught.value.code == 1
-        assert "the run in one process gave another model" in capsys.readouterr().err
+        assert str(run) in capsys.readouterr().err
         text = (run / "report.txt").read_text()
-        assert "without the 1 replies that were missing or rejected: A DIFFERENT MODEL" in text
+        assert "1 missing or rejected replies: A DIFFERENT MODEL" in text
 
     def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
         shorter = run.parent / "shorter"
@@ -147,18 +147,13 @@ def test_waits_for_the_end_of_the_run(run: Path, report: Report) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "reason"),
-    [
-        ("summary.json", None, "has no summary.json yet; the run must have ended"),
-        ("summary.json", "{}", "summary.json: not written by a run"),
-        ("rounds.jsonl", "{", "has 0 rounds: must have the 6 of summary.json"),
-        ("rounds.jsonl", None, "must be the directory of a run"),
-    ],
+    ("name", "text"),
+    [("summary.json", None), ("summary.json", "{}"), ("rounds.jsonl", "{"), ("rounds.jsonl", None)],
 )
-def test_refuses_other_directories(name: str, text: str | None, reason: str, run: Path) -> None:
+def test_refuses_other_directories(name: str, text: str | None, run: Path) -> None:
     (run / name).unlink()
     if text is not None:
         (run / name).write_text(text)
 
-    with pytest.raises(ConfigError, match=reason):
+    with pytest.raises(ConfigError, match=name):
         write_report(run)

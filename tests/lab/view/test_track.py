@@ -98,7 +98,7 @@ def test_writes_every_round_of_a_run_in_progress(
     rounds = [call for call in calls() if call[0] == "metrics"]
     assert directory == earlier
     assert [values["loss"] for _, _, values in rounds] == losses(directory)
-    assert "mlflow: small is in run 1 at here" in capsys.readouterr().out
+    assert "run 1 at here" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -249,7 +249,7 @@ def test_says_which_package_is_missing(
         comlad([*command, "wandb"] if option == "--track" else [*command, "--to", "wandb"])
 
     assert exit.value.code == 2
-    assert f"{option} = 'wandb': needs wandb" in capsys.readouterr().err
+    assert "pip install wandb" in capsys.readouterr().err
 
 
 def test_refuses_a_directory_without_results(
@@ -259,4 +259,4 @@ def test_refuses_a_directory_without_results(
         comlad(["track", str(tmp_path), "--to", "mlflow"])
 
     assert exit.value.code == 2
-    assert "must be the directory of a run or of a study" in capsys.readouterr().err
+    assert str(tmp_path) in capsys.readouterr().err

@@ -2,10 +2,10 @@ from io import StringIO
 from typing import Any
 
 import pytest
+from expected_errors import raises
 from rich.console import Console
 from run_events import CLAIMED, ready, round_event, tracker_after
 
-from comlad.errors import ConfigError
 from comlad.runs import RunStatus
 from comlad_lab.view._status_text import status_line, status_table
 from comlad_lab.view.watch import LinePrinter, watch
@@ -78,5 +78,5 @@ def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
 
 
 def test_refuses_a_connection_to_another_machine_without_tls() -> None:
-    with pytest.raises(ConfigError, match=r"10\.0\.0\.1:5757: needs --keys DIR"):
+    with raises("missing", "--keys"):
         watch("10.0.0.1:5757")

@@ -1,4 +1,4 @@
-"""The attack and the values of the studies of audits."""
+"""An intermittent attack and two measures for the audit studies."""
 
 from dataclasses import dataclass
 
@@ -13,14 +13,13 @@ __all__ = ["Intermittent", "caught", "final_accuracy"]
 
 @dataclass(frozen=True, slots=True)
 class Intermittent:
-    """A multiple of the honest vector in some rounds, and the honest vector in the others.
+    """Scale the honest update by `factor` in some rounds, and behave honestly in the others.
 
     Args:
-        factor: The factor.
-        share: The probability of an attack, for each device and round.
-        turns: Device i attacks only in the rounds t with t ≡ i modulo this.
+        share: The probability that a device attacks in a round.
+        turns: Device i attacks only in rounds t with t ≡ i (mod `turns`).
         first: The first round with an attack.
-        last: The last one (default: none is).
+        last: The last round with an attack (default: no limit).
     """
 
     factor: float = -1000.0
@@ -37,7 +36,7 @@ class Intermittent:
 
 
 def caught(run: RunResult) -> float:
-    """Devices that are out."""
+    """Excluded devices."""
     return len(run.caught)
 
 

@@ -1,4 +1,4 @@
-"""`comlad bandwidth`: the studies bandwidth.toml and links.toml, or the same for other files."""
+"""`comlad bandwidth`: run bandwidth.toml or links.toml, optionally with custom experiments."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -6,7 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comlad.config import invalid, require
+from comlad.config import require
+from comlad.errors import ConfigError
 from comlad.experiment import read_experiment_file, write_experiment
 from comlad_lab.study import Changes, RunOptions, Study, finish_study
 from comlad_lab.study.shipped import study_file
@@ -15,11 +16,7 @@ __all__ = ["bandwidth", "bandwidth_study"]
 
 
 def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
-    """Run every method, and write and print the results; further options as `bandwidth_study`.
-
-    Raises:
-        ConfigError: An option or experiment is invalid, or a program or permission is missing.
-    """
+    """Run the study that `bandwidth_study` builds, then write and print the results."""
     finish_study(bandwidth_study(**options), RunOptions(), out, as_json, "comlad bandwidth")
 
 
@@ -37,7 +34,10 @@ def bandwidth_study(
     has_rates = bool(uplinks) or downlink is not None
     distinct = len({*uplinks}) == len(uplinks)
     require(distinct, "--uplink", ",".join(uplinks), "must not repeat a rate")
-    require(target is None or has_rates, "--target", target, "needs --uplink or --downlink too")
+    if target is not None and not has_rates:
+        raise ConfigError(
+            "--target requires --uplink or --downlink", key="--target", code="conflict"
+        )
     finite = target is None or math.isfinite(target)
     require(finite, "--target", target, "must be a finite number")
     changes = Changes([] if rounds is None else [f"rounds={rounds}"], seed=seed)
@@ -57,7 +57,7 @@ def bandwidth_study(
 
 
 def _links(uplinks: Sequence[str], downlink: str | None) -> dict[str, Mapping[str, Any]]:
-    """The links by name."""
+    """The overrides of the "link" axis, by label."""
     links: dict[str, Mapping[str, Any]] = {}
     rates: Sequence[str | None] = uplinks or [None]
     for uplink in rates:
@@ -71,18 +71,20 @@ def _links(uplinks: Sequence[str], downlink: str | None) -> dict[str, Mapping[st
 def _methods(
     files: Sequence[Path], changes: Changes
 ) -> tuple[dict[str, Mapping[str, Any]], tuple[int]]:
-    """The experiments of the files by name, and their common seed."""
+    """The experiments in the files by name, and their common seed."""
     methods: dict[str, Mapping[str, Any]] = {}
     seeds = {}
     for path in files:
         tables = write_experiment(read_experiment_file(path, changes.assignments))
         name, seeds[path] = tables.pop("name"), tables.pop("seed")
         name = str(path) if name in methods else name
-        require(name not in methods, "experiment", str(path), "must not be given twice")
+        if name in methods:
+            raise ConfigError(f"{path} is listed more than once", code="conflict")
         methods[name] = tables
     if changes.seed is not None:
         return methods, (changes.seed,)
     if len({*seeds.values()}) > 1:
         found = ", ".join(f"{path}: {seed}" for path, seed in seeds.items())
-        raise invalid("seed", found, "must be the same in all files; or give --seed")
+        message = f"the experiments have different seeds ({found}); choose one with --seed"
+        raise ConfigError(message, key="seed", code="mismatch")
     return methods, (seeds[files[0]],)

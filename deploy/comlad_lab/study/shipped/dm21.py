@@ -1,4 +1,4 @@
-"""The claims of the Byz-DM21 paper about attacks, minibatches and changing Byzantine devices."""
+"""The Byz-DM21 paper's claims about attacks, minibatches and changing Byzantine devices."""
 
 import math
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad_lab.study import Claim, Comparison, Results, RunResult
+from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
 __all__ = [
     "batch_claims",
@@ -22,30 +22,30 @@ _WITHIN = 0.1
 
 
 def final_gradient(run: RunResult) -> float:
-    """‖∇F‖² in the last fifth of the rounds."""
+    """Mean ‖∇F‖² over the last fifth of the rounds."""
     return float((run.values("gradient_norm", 0.8) ** 2).mean())
 
 
 def log_final_gradient(run: RunResult) -> float:
-    """The logarithm of ‖∇F‖² in the last fifth of the rounds, whose mean is geometric."""
+    """Logarithm of the mean ‖∇F‖² over the last fifth of the rounds."""
     return math.log(final_gradient(run))
 
 
 def _relative_gradient(run: RunResult) -> float:
-    """The final ‖∇F‖² divided by that at x_0."""
+    """The final ‖∇F‖² divided by the initial one."""
     return final_gradient(run) / run.metrics["gradient_norm"][0] ** 2
 
 
 def _growth(run: RunResult) -> float:
-    """The mean loss in the last fifth of the rounds divided by that between T/10 and 3T/10."""
+    """The mean loss over the last fifth of the rounds, divided by the mean from T/10 to 3T/10."""
     return float(run.values("loss", 0.8).mean() / run.values("loss", 0.1, 0.3).mean())
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """The paper's claims about attacks, with our criterion where it gives none."""
-    if "rule" in results.study.axes:  # of the extended study
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """The paper's claims about attacks. Where it gives no criterion, we state our own."""
+    if "rule" in results.study.axes:  # only in the extended study
         results = results.where(rule="CWTM")
-    # Of one run each, so that they are infinite for a run that diverged.
+    # Measured per run, so that the values are infinite for a run that diverged.
     relative, growth = results.each(_relative_gradient), results.each(_growth)
     for name in (_DM21, _VR):
         yield Claim(
@@ -94,8 +94,8 @@ def claims(results: Results) -> Iterator[Claim]:
     )
 
 
-def _compared(results: Results, one: str, other: str) -> Comparison:
-    """Compare the final ‖∇F‖² of two methods in the geometric mean over the attacks."""
+def _compared(results: StudyResults, one: str, other: str) -> Comparison:
+    """Compare the final ‖∇F‖² of two methods by the geometric mean over the attacks."""
     logarithm = results.each(log_final_gradient)
     differences = {name: logarithm[name, one] - logarithm[name, other] for name in _ATTACKS}
     parts = ", ".join(f"{name} {math.exp(of.mean()):.2f}" for name, of in differences.items())
@@ -103,8 +103,8 @@ def _compared(results: Results, one: str, other: str) -> Comparison:
     return Comparison(f"‖∇F‖² of {one} / {other} ({parts})", values)
 
 
-def batch_claims(results: Results) -> Iterator[Claim]:
-    """The paper's claim that small batches suffice, and ours about the reason."""
+def batch_claims(results: StudyResults) -> Iterator[Claim]:
+    """The paper's claim that small batches suffice, and our claim about why."""
     final = results.each(final_gradient)
 
     def ratio(name: str) -> NDArray[np.float64]:
@@ -125,13 +125,13 @@ def batch_claims(results: Results) -> Iterator[Claim]:
     )
 
 
-def redrawn_claims(results: Results) -> Iterator[Claim]:
-    """Claims of the LAD paper about methods that use history, and ours about combining both."""
+def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
+    """The LAD paper's claims about stateful methods, and our claim about combining both."""
     final = results.each(final_gradient)
     lad, over_lad = "Com-LAD, d = 3", ("Byz-DM21 over LAD, d = 1", "Byz-DM21 over LAD, d = 3")
 
     def larger(name: str, attack: str) -> NDArray[np.float64]:
-        """How many times ‖∇F‖² is larger with redrawn devices."""
+        """The factor by which redrawing the Byzantine devices increases ‖∇F‖²."""
         return final[name, attack, "redrawn"] / final[name, attack, "fixed"]
 
     for attack in ("SF", "ALIE"):

@@ -1,4 +1,4 @@
-"""Claims of the Byz-DM21 paper about rates and variance, judged by lines fitted to results."""
+"""The Byz-DM21 paper's claims about rates and variance, checked by fitting lines to the results."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -7,18 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.stats import linregress
 
-from comlad_lab.study import Claim, Comparison, Results, RunResult
+from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 from comlad_lab.study.shipped.dm21 import final_gradient
-
-__all__ = [
-    "linear_claims",
-    "rate",
-    "rate_claims",
-    "root_mean_gradient",
-    "smallest_relative_loss",
-    "straightness",
-    "variance_claims",
-]
 
 _DM21, _VR = "Byz-DM21", "Byz-VR-DM21"
 
@@ -43,12 +33,12 @@ _NOISE_TOO = (
 
 
 def root_mean_gradient(run: RunResult) -> float:
-    """ε, the root of the mean of ‖∇F‖² over all rounds, which the theory bounds."""
+    """ε, the root mean square of ‖∇F‖ over all rounds, which the theory bounds."""
     return float(np.sqrt(np.mean(np.square(run.metrics["gradient_norm"][:-1]))))
 
 
-def rate_claims(results: Results) -> Iterator[Claim]:
-    """The number of rounds to reach ε, by the slope of log T over log ε."""
+def rate_claims(results: StudyResults) -> Iterator[Claim]:
+    """Check the number of rounds needed to reach ε, using the slope of log T against log ε."""
     epsilon = results.each(root_mean_gradient)
     for regime in ("λ = 0.1", "λ = 0.00056"):
         reached = {
@@ -91,12 +81,12 @@ def smallest_relative_loss(run: RunResult) -> float:
 
 
 def rate(run: RunResult) -> float:
-    """F(x_{t+1}) / F(x_t) of the line fitted to log F until F is twice its minimum."""
+    """The per-round factor F(x_{t+1}) / F(x_t) of a line fitted to log F."""
     return math.exp(_line(run)[0])
 
 
 def straightness(run: RunResult) -> float:
-    """R² of that line."""
+    """R² of the line fitted to log F."""
     return _line(run)[1]
 
 
@@ -104,12 +94,12 @@ def _line(run: RunResult) -> tuple[float, float, float]:
     """Fit a line to log F(x_t) until F is twice its minimum.
 
     Returns:
-        Its slope, its R², and the slope of its second half divided by that of the first, which is
-        1 for linear convergence; NaN if the loss hardly falls.
+        The slope, R², and the ratio of the second half's slope to the first half's (1 for linear
+        convergence). All are NaN if the loss hardly falls.
     """
     losses, rounds = np.array(run.metrics["loss"]), np.array(run.rounds)
     end = int(np.flatnonzero(losses <= 2 * losses.min())[0]) + 1
-    start = end // 10  # skip the start, when the momenta are still small
+    start = end // 10  # skip the warm-up of the momentum
     if end - start < 6:
         return math.nan, math.nan, math.nan
     x, y = rounds[start:end], np.log(losses[start:end])
@@ -121,8 +111,8 @@ def _line(run: RunResult) -> tuple[float, float, float]:
     return float(whole.slope), float(whole.rvalue**2), float(second / first)
 
 
-def linear_claims(results: Results) -> Iterator[Claim]:
-    """Linear convergence at first under the PŁ condition."""
+def linear_claims(results: StudyResults) -> Iterator[Claim]:
+    """Check for initial linear convergence under the PŁ condition."""
     r2 = results.each(straightness)
     halves = results.each(lambda run: _line(run)[2])
     falls = results.each(smallest_relative_loss)
@@ -137,8 +127,8 @@ def linear_claims(results: Results) -> Iterator[Claim]:
         )
 
 
-def variance_claims(results: Results) -> Iterator[Claim]:
-    """The error of the estimates over η, and what is left of it on heterogeneous data."""
+def variance_claims(results: StudyResults) -> Iterator[Claim]:
+    """Check how the estimation error depends on η, and how much remains on non-IID data."""
     error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
     errors = {
         name: np.array([error["evenly split", name, f"η = {momentum:g}"] for momentum in _MOMENTA])

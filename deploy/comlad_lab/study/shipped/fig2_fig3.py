@@ -1,4 +1,4 @@
-"""Figures 2 and 3: the error term (33) of Com-LAD's bound over δ and over d."""
+"""Figures 2 and 3 of the LAD paper: the error term (33) of Com-LAD as a function of δ and of d."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -7,6 +7,9 @@ from math import comb, log2
 from pathlib import Path
 from typing import Any
 
+from scipy.optimize import brentq
+
+from comlad_lab.figures import COLORS, drawing
 from comlad_lab.study.shipped.lad_theory import (
     Bounds,
     Parameters,
@@ -20,13 +23,7 @@ _COMPRESSION = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """A claim that is checked without training.
-
-    Args:
-        claim: The claim.
-        holds: Whether it holds.
-        measured: The numbers that decide.
-    """
+    """A claim that is checked without training."""
 
     claim: str
     holds: bool
@@ -35,27 +32,18 @@ class Fact:
 
 @dataclass(frozen=True, slots=True)
 class TheoryFigure:
-    """A figure of a formula.
+    """The plot of a formula, with the paper's claims and our remarks.
 
     Args:
-        key: Such as "fig2".
-        title: Title.
-        setting: Values of the constants.
-        axis: Label of the horizontal axis.
-        symbol: Symbol of its variable.
-        variable: Name of the variable in the CSV file.
-        values: Values of the variable.
-        bounds: The bound at each value.
-        shown: Values that are marked with a dot.
-        facts: The paper's claims.
-        remarks: Our remarks.
+        axis: The label of the x axis.
+        variable: The name of the x column in the CSV file.
+        shown: The x values that are marked with a dot.
     """
 
     key: str
     title: str
     setting: str
     axis: str
-    symbol: str
     variable: str
     values: Sequence[float]
     bounds: Sequence[Bounds]
@@ -63,20 +51,9 @@ class TheoryFigure:
     facts: Sequence[Fact]
     remarks: Sequence[str]
 
-    @property
-    def applies(self) -> str:
-        """Says for which values the theorem with (33) applies."""
-        points = [
-            f"{self.symbol} = {value:g}"
-            for value, bound in zip(self.values, self.bounds, strict=True)
-            if bound.applies
-        ]
-        where = f"only at {', '.join(points)}" if points else "nowhere in this figure"
-        return f"The theorem requires √(κ κ₂) < 1/N, which holds {where}"
-
 
 def fig2() -> TheoryFigure:
-    """The error term over δ, for d = 5."""
+    """The error term as a function of δ, for d = 5."""
     values = [step / 20 for step in range(101)]
     bounds = [Bounds(replace(_PARAMETERS, delta=value)) for value in values]
     errors = [bound.error_order() for bound in bounds]
@@ -88,7 +65,6 @@ def fig2() -> TheoryFigure:
         else "The error term over the strength of compression",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
         axis="δ of the compressor (Definition 2)",
-        symbol="δ",
         variable="delta",
         values=values,
         bounds=bounds,
@@ -111,7 +87,7 @@ def fig2() -> TheoryFigure:
 
 
 def fig3() -> TheoryFigure:
-    """The error term over d, for δ = 0.5."""
+    """The error term as a function of d, for δ = 0.5."""
     parameters = replace(_PARAMETERS, delta=_COMPRESSION)
     loads = list(range(1, parameters.devices + 1))
     bounds = [Bounds(replace(parameters, load=load)) for load in loads]
@@ -124,7 +100,6 @@ def fig3() -> TheoryFigure:
         title="The error term falls with redundancy" if holds else "The error term over redundancy",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
         axis="d, gradients that each device computes",
-        symbol="d",
         variable="load",
         values=loads,
         bounds=bounds,
@@ -152,7 +127,7 @@ def fig3() -> TheoryFigure:
 
 
 def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
-    """The lines of the CSV file."""
+    """The rows of the CSV file."""
     return [
         {
             figure.variable: value,
@@ -167,21 +142,19 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
 
 
 def draw_theory(path: Path, figure: TheoryFigure) -> None:
-    """Draw the error term, with numbers at some points. Needs matplotlib."""
-    from comlad_lab.figures import COLOURS, drawing
-
+    """Plot the error term and annotate some of its points."""
     with drawing(path, (7.2, 3.8)) as canvas:
         axes = canvas.subplots()
         errors = [bound.error_order() for bound in figure.bounds]
-        colour = COLOURS[3]
+        color = COLORS[3]
         below = -13 if errors[-1] > errors[0] else 5  # labels on the concave side
-        axes.plot(figure.values, errors, color=colour, linewidth=1.8)
+        axes.plot(figure.values, errors, color=color, linewidth=1.8)
         for value, error in zip(figure.values, errors, strict=True):
             if value in figure.shown:
-                axes.plot(value, error, "o", color=colour, markersize=5, clip_on=False)
+                axes.plot(value, error, "o", color=color, markersize=5, clip_on=False)
                 offset = (5, below)
                 axes.annotate(
-                    f"{error:.0f}", (value, error), offset, textcoords="offset points", color=colour
+                    f"{error:.0f}", (value, error), offset, textcoords="offset points", color=color
                 )
         axes.set_xlabel(figure.axis)
         axes.set_ylabel("error term (33), κ₁√κ / √κ₂")
@@ -190,7 +163,7 @@ def draw_theory(path: Path, figure: TheoryFigure) -> None:
 
 
 def _overhead() -> Fact:
-    """Bits per vector over δ; random sparsification has δ = Q/Q̂ − 1."""
+    """Bits per vector as a function of δ; random sparsification has δ = Q/Q̂ − 1."""
     bits = {kept: 32 * kept + log2(comb(100, kept)) for kept in (100, 50, 25, 20)}
     return Fact(
         "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
@@ -201,7 +174,7 @@ def _overhead() -> Fact:
 
 
 def _threshold() -> Fact:
-    """The load from which LAD is better than without redundancy, by (35) and (36)."""
+    """The smallest load at which LAD beats aggregation without redundancy, by (35) and (36)."""
     helped = [
         load
         for load in range(1, 101)
@@ -229,15 +202,8 @@ def _vanishes() -> Fact:
 
 
 def _feasible_delta() -> float:
-    """Largest δ for which the theorem applies at d = 5, by bisection."""
-    low, high = 0.0, 1.0
-    for _ in range(60):
-        middle = (low + high) / 2
-        if Bounds(replace(_PARAMETERS, delta=middle)).applies:
-            low = middle
-        else:
-            high = middle
-    return low
+    """The largest δ for which the theorem applies at d = 5."""
+    return float(brentq(lambda delta: Bounds(replace(_PARAMETERS, delta=delta)).margin, 0, 1))
 
 
 def _root(bound: Bounds) -> float:

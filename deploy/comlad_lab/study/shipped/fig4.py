@@ -1,11 +1,11 @@
-"""The claims of the LAD paper about Figure 4."""
+"""The LAD paper's claims about Figure 4."""
 
 from collections.abc import Iterator
 
 import numpy as np
 
 from comlad.coding import CODINGS
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 from comlad_lab.study.shipped.lad import Losses
 
 __all__ = ["claims"]
@@ -32,8 +32,8 @@ _WORSE_THAN_MEAN = {
 _CLOSE = "criterion: at least 90 % of DRACO's decrease of the loss"
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """The paper's claims, with our criterion where it gives none."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """The paper's claims. Where it gives no criterion, we state our own."""
     losses = Losses(results)
     below = losses.below
     yield Claim("VA has a higher loss than without attack", below("no attack", "VA"))
@@ -77,8 +77,8 @@ def claims(results: Results) -> Iterator[Claim]:
     )
 
 
-def _load_difference(results: Results) -> np.ndarray:
-    """How far LAD's share of DRACO's load is from one half, from the codes themselves."""
+def _load_difference(results: StudyResults) -> np.ndarray:
+    """The distance of LAD's load, as a fraction of DRACO's, from one half."""
     loads = []
     for table in ({"kind": "cyclic", "load": 20}, results.study.axes["method"]["DRACO"]["coding"]):
         coding = CODINGS.read(table)

@@ -1,11 +1,11 @@
-"""The claims of the LAD paper about Figure 5."""
+"""The LAD paper's claims about Figure 5."""
 
 from collections.abc import Iterator
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 
 __all__ = ["claims"]
 
@@ -18,8 +18,8 @@ _ALREADY_DIFFERENT = (
 )
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """The paper's claims, with our criterion where it gives none."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """The paper's claims. Where it gives no criterion, we state our own."""
     loss = results.each("loss")
     initial = results.each(lambda run: run.metrics["loss"][0])
 

@@ -1,8 +1,8 @@
-"""The claims of the LAD paper about Figure 6."""
+"""The LAD paper's claims about Figure 6."""
 
 from collections.abc import Iterator
 
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 from comlad_lab.study.shipped.lad import Losses
 
 __all__ = ["claims"]
@@ -31,8 +31,8 @@ _WORSE_THAN_MEAN = {
 }
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """The paper's claims, with our criterion where it gives none."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """The paper's claims. Where it gives no criterion, we state our own."""
     losses = Losses(results)
     below, loss = losses.below, losses.final
     yield Claim(

@@ -1,4 +1,4 @@
-"""The data of five hospitals, the rule with which one trains alone, and what is claimed."""
+"""The data of five hospitals, an aggregator for local-only training, and the study's claims."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,15 +11,15 @@ from numpy.typing import NDArray
 
 from comlad.aggregation import Context
 from comlad.datasets import Data, SampleData, Samples, read_samples
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 
 __all__ = ["Alone", "claims", "held_out"]
 
 _HOSPITALS = 5
 _HELD_OUT = 228
-_SPLITS = 100  # the largest number of seeds
+_SPLITS = 100  # the maximum number of seeds
 
-# α of the Dirichlet distribution: how the numbers of samples and of each class differ.
+# The Dirichlet α, which controls how much the hospitals differ in size and class balance.
 _ALPHAS = {"uneven": 1.0, "specialised": 0.3}
 
 Pair = tuple[NDArray[Any], NDArray[Any]]
@@ -27,7 +27,7 @@ Pair = tuple[NDArray[Any], NDArray[Any]]
 
 @cache
 def _samples() -> Samples:
-    """The training samples, with the held-out ones as test set; the same ones for every seed."""
+    """The training samples and the held-out test set, which are the same for every seed."""
     samples = read_samples("breast-cancer")
     order = np.random.default_rng(0).permutation(len(samples.labels))
     test, train = order[:_HELD_OUT], order[_HELD_OUT:]
@@ -43,32 +43,27 @@ def _split(kind: str, seed: int) -> Data:
 
 
 def held_out() -> Pair:
-    """The samples of the server."""
+    """The server's test set."""
     test = _samples().test
     assert test is not None
     return test
 
 
 def _hospital(kind: str, device: int, seed: int) -> Pair:
-    """The samples of a hospital."""
     train = _split(kind, seed).train
     end = int(train["sizes"][: device + 1].sum())
     own = slice(end - int(train["sizes"][device]), end)
     return train["features"][own], train["labels"][own]
 
 
-# One for each name that the study's key `data` can have; functions of data take no arguments.
+# Data functions take no arguments, so define one for each name that the study's `data` can produce.
 for _place in product(_ALPHAS, range(_HOSPITALS), range(_SPLITS)):
     globals()["{}_{}_{}".format(*_place)] = partial(_hospital, *_place)
 
 
 @dataclass(frozen=True)
 class Alone:
-    """The vector of one device, as if it trained without the others.
-
-    Args:
-        device: Its id.
-    """
+    """Use only one device's update, as if that device trained alone."""
 
     device: int
 
@@ -80,8 +75,8 @@ class Alone:
         return vector
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """Compare the common model of the robust rule with those of the honest hospitals alone."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """Compare the robustly trained joint model with the honest hospitals' local-only models."""
     accuracy = results.each("accuracy")
     alone = [accuracy[f"hospital {device} alone"] for device in range(_HOSPITALS)]
     for label, case, honest in (
@@ -92,7 +87,7 @@ def claims(results: Results) -> Iterator[Claim]:
         common = accuracy[f"{label}, robust rule"]
         for which, reached in (
             ("average", np.mean(alone[:honest], axis=0)),
-            ("best", np.max(alone[:honest], axis=0)),  # another one with each seed
+            ("best", np.max(alone[:honest], axis=0)),  # the best hospital depends on the seed
         ):
             yield Claim(
                 f"{case}, the common model is better than the {which} honest hospital alone",

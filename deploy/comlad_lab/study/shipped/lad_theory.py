@@ -1,7 +1,7 @@
 """The convergence bounds of LAD and Com-LAD (LAD, Section VI).
 
-As in the paper, (32) and (34) are for the sum F of the N subsets' losses, (35) and (36) for their
-mean: divide (32) or (34) by N² to compare.
+As in the paper, (32) and (34) refer to the sum F of the N subset losses, while (35) and (36) refer
+to their mean. Divide (32) or (34) by N² to compare them.
 
 ξ3 and ξ4 as printed do not follow from Theorem 1; `Bounds.as_printed` selects the printed ones.
 """
@@ -11,13 +11,7 @@ from dataclasses import dataclass
 
 from comlad.config import require
 
-__all__ = [
-    "Bounds",
-    "Parameters",
-    "baseline_error",
-    "coverage_imbalance",
-    "smallest_useful_load",
-]
+__all__ = ["Bounds", "Parameters", "baseline_error", "coverage_imbalance", "smallest_useful_load"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +21,8 @@ class Parameters:
     Args:
         devices: N, the number of devices and of subsets.
         honest: H, the number of honest devices.
-        load: d, the number of subsets for each device.
-        kappa: κ of the aggregation rule (Definition 1).
+        load: d, the number of subsets per device.
+        kappa: κ, the robustness coefficient of the aggregator (Definition 1).
         beta: β, the bound on heterogeneity (Assumption 2).
         delta: δ of the compressor (Definition 2); 0 for LAD.
         smoothness: L (Assumption 1); used only for the step size and (32).
@@ -45,22 +39,21 @@ class Parameters:
     def __post_init__(self) -> None:
         n = self.devices
         require(n >= 2, "devices", n, "must be at least 2")
-        requirement = f"must be more than half of {n} devices, and at most all"
+        requirement = f"must be more than {n / 2:g} and at most {n}"
         require(n < 2 * self.honest <= 2 * n, "honest", self.honest, requirement)
-        require(1 <= self.load <= n, "load", self.load, f"must be from 1 to {n}")
+        require(1 <= self.load <= n, "load", self.load, f"must be between 1 and {n}")
         for name in ("kappa", "beta", "delta"):
             value = getattr(self, name)
-            require(0 <= value < math.inf, name, value, "must be a number from 0 up")
+            require(0 <= value < math.inf, name, value, "must be finite and at least 0")
         requirement = "must be a positive number"
         require(0 < self.smoothness < math.inf, "smoothness", self.smoothness, requirement)
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Theorem 1 on Com-LAD, with κ1..κ4; for δ = 0 it is Theorem 2 on LAD, with ξ1..ξ4.
+    """Theorem 1 (Com-LAD, κ1..κ4). For δ = 0 it reduces to Theorem 2 (LAD, ξ1..ξ4).
 
     Args:
-        parameters: N, H, d, κ, β, δ and L.
         as_printed: For δ = 0, use the factor 8 printed in ξ3 and ξ4, (30) and (31), instead of
             the 4 that follows from κ3 and κ4, (24) and (25).
     """
@@ -91,7 +84,7 @@ class Bounds:
 
     @property
     def applies(self) -> bool:
-        """Whether the theorem applies for some step size: √(κ κ2) < 1/N."""
+        """True if the theorem applies for some step size: √(κ κ2) < 1/N."""
         return self.margin > 0
 
     @property
@@ -120,9 +113,8 @@ class Bounds:
     def error_order(self) -> float:
         """κ1 √κ / √κ2, the order of the error in (33), which Figs. 2 and 3 plot.
 
-        It is twice the numerator of (32) for γ → 0. Without the denominator 1/N − √(κ κ2) it is
-        finite also where the theorem does not apply. 0 at d = N without compression, where κ1
-        and κ2 are 0.
+        It is twice the numerator of (32) for γ → 0. It lacks the denominator 1/N − √(κ κ2), so it
+        is finite even where the theorem does not apply. It is 0 at d = N without compression.
         """
         kappa1, kappa2, *_ = self.constants
         return kappa1 * math.sqrt(self.parameters.kappa / kappa2) if kappa2 else 0.0
@@ -136,8 +128,8 @@ class Bounds:
         """
         parameters = self.parameters
         n, h, d = parameters.devices, parameters.honest, parameters.load
-        requirement = "must be 0: (35) is without compression"
-        require(parameters.delta == 0, "delta", parameters.delta, requirement)
+        hint = "(35) assumes no compression"
+        require(parameters.delta == 0, "delta", parameters.delta, "must be 0", hint)
         if n == h:
             return math.inf
         ratio = parameters.kappa * (n - d) * n / (d * h * (n - h))
@@ -156,7 +148,7 @@ def smallest_useful_load(parameters: Parameters) -> float:
 
 
 def coverage_imbalance(devices: int, honest: int, load: int) -> float:
-    """How unequally H random rows h of the task matrix Ŝ cover the subsets (LAD, Lemma 1).
+    """The imbalance with which H random rows h of the task matrix Ŝ cover the subsets (Lemma 1).
 
     E‖(1/(dH)) h Ŝ − (1/N) 1‖² = (N−H)(N−d) / (dH(N−1)N).
     """

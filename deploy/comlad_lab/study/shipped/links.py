@@ -1,33 +1,33 @@
-"""Whether the time on slow links is that of the bytes."""
+"""The claim that transfer time explains the slowdown on slow links."""
 
 from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 
 from comlad_deploy.networks import bits_per_second
-from comlad_lab.study import Claim, Comparison, Results, RunResult
+from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
 __all__ = ["claims"]
 
 _FREE = "unlimited"
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """Compare the seconds of a round with those that the bytes take at the link's rate.
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """Compare the measured time per round with the time predicted from bytes and link rates.
 
-    Assumes that no device computes while links are busy, and that all links are busy at a time.
+    The prediction assumes that all links transfer at once, and that no device computes meanwhile.
     """
     seconds = results.each(lambda run: run.seconds[-1] / run.rounds[-1])
-    up, down = results.each(_sent), results.each(_received)
     comparisons = []
     for (link, method), measured in seconds.items():
         if link == _FREE:
             continue
         table = results.study.axes["link"][link]["network"]
         predicted = seconds[_FREE, method].copy()
-        for way, sent in (("uplink", up), ("downlink", down)):
-            if rate := bits_per_second(way, table.get(way)):
-                predicted += 8 * sent[link, method] / rate
+        for way in ("up", "down"):
+            if rate := bits_per_second(f"{way}link", table.get(f"{way}link")):
+                predicted += 8 * results.each(partial(_link_bytes, way))[link, method] / rate
         difference = np.abs(measured / predicted - 1)
         what = f"difference from the prediction, {method}, {link}"
         comparisons.append(Comparison(what, difference, 0.25))
@@ -39,11 +39,6 @@ def claims(results: Results) -> Iterator[Claim]:
         )
 
 
-def _sent(run: RunResult) -> float:
-    """Bytes that a device sends per round."""
-    return run.bytes["up"]["link"] / (run.rounds[-1] * run.devices)
-
-
-def _received(run: RunResult) -> float:
-    """Bytes that a device receives per round."""
-    return run.bytes["down"]["link"] / (run.rounds[-1] * run.devices)
+def _link_bytes(way: str, run: RunResult) -> float:
+    """The link-layer bytes per round and device in one direction."""
+    return run.bytes[way]["link"] / (run.rounds[-1] * run.devices)

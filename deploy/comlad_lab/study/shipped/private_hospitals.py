@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 
 __all__ = ["claims"]
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """Compare the common model with noise with the average honest hospital alone, without noise."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """Compare the joint private model with the average honest hospital's noise-free local model."""
     accuracy = results.each("accuracy")
     alone = [accuracy[f"hospital {device} alone, no noise"] for device in range(5)]
     for epsilon in (8, 4, 2):

@@ -5,13 +5,13 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad_lab.study import Claim, Comparison, Results
+from comlad_lab.study import Claim, Comparison, StudyResults
 
 _UNEVEN = "α = 0.1"
 
 
-def claims(results: Results) -> Iterator[Claim]:
-    """Published results on heterogeneous data, and the gain of the search."""
+def claims(results: StudyResults) -> Iterator[Claim]:
+    """Check published results on non-IID data, and that the search finds stronger attacks."""
     accuracy, axes = results.each("accuracy"), results.study.axes
 
     def worst(rule: str, attacks: Iterable[str]) -> NDArray[np.float64]:

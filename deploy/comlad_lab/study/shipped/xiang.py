@@ -1,4 +1,4 @@
-"""The network and the data of Xiang et al., SIGMOD 2023 (arXiv 2304.09762), for Fashion-MNIST."""
+"""The Fashion-MNIST network and data of Xiang et al., SIGMOD 2023 (arXiv 2304.09762)."""
 
 from functools import cache
 from typing import Any
@@ -10,7 +10,7 @@ from comlad.datasets import read_samples
 
 __all__ = ["images", "perceptron"]
 
-# Of all training pixels, from 0 to 1.
+# The mean and standard deviation of all training pixels, scaled to [0, 1].
 _MEAN, _DEVIATION = 0.286, 0.353
 
 
@@ -23,7 +23,7 @@ def perceptron() -> Any:
 
 @cache
 def images() -> tuple[NDArray[Any], ...]:
-    """Standardized training images with their labels, and the same of the test set."""
+    """The standardized images and the labels of the training set and the test set."""
     train = read_samples("fashion-mnist")
     values = ((np.arange(256) / 255 - _MEAN) / _DEVIATION).astype(np.float32)
     test = train.test_set()

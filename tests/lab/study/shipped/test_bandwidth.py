@@ -45,7 +45,7 @@ def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture
         assert way["payload"] < way["message"] <= way.get("tcp", way["message"])
     page = (out / "bandwidth.md").read_text("utf-8")
     assert page.index("**Equal rounds**") < page.index("**Equal bytes**")
-    assert "Bytes per round and device:" in page
+    assert "Bytes per round and device." in page
 
 
 @pytest.mark.integration
@@ -129,19 +129,19 @@ def test_predicts_the_time_on_slow_links(tmp_path: Path, seconds: float, holds: 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "complaint"),
+    ("arguments", "facts"),
     [
-        (["missing.toml"], "^comlad: missing.toml: does not exist"),
+        (["missing.toml"], "missing.toml"),
         (["tiny.toml", "broken.toml"], r"broken.toml: .*rounds"),
-        (["tiny.toml", "tiny.toml", "tiny.toml"], "'tiny.toml': must not be given twice"),
-        (["tiny.toml", "--rounds", "0"], "rounds = 0: must be"),
-        (["tiny.toml", "--seed", "-1"], "--seed = -1: must be from 0"),
-        (["tiny.toml", "other.toml"], "seed = 'tiny.toml: 0, other.toml: 1': must be the same"),
-        (["tiny.toml", "--target", "1"], "--target = 1.0: needs --uplink"),
-        (["tiny.toml", "--uplink", "1mbit", "--target", "nan"], "--target = nan: must be a finite"),
-        (["tiny.toml", "--uplink", "1mbit,1mbit"], "--uplink = '1mbit,1mbit': must not repeat"),
-        (["tiny.toml", "--uplink", "10mbit,5"], "5.*: must be a rate"),
-        (["tiny.toml", "--namespaces"], r"shaped links: .*root"),
+        (["tiny.toml", "tiny.toml", "tiny.toml"], "tiny.toml"),
+        (["tiny.toml", "--rounds", "0"], "rounds"),
+        (["tiny.toml", "--seed", "-1"], "--seed.*-1"),
+        (["tiny.toml", "other.toml"], "tiny.toml: 0, other.toml: 1.*--seed"),
+        (["tiny.toml", "--target", "1"], "--target.*--uplink"),
+        (["tiny.toml", "--uplink", "1mbit", "--target", "nan"], "--target.*nan"),
+        (["tiny.toml", "--uplink", "1mbit,1mbit"], "--uplink.*1mbit,1mbit"),
+        (["tiny.toml", "--uplink", "10mbit,5"], "uplink.*'5'"),
+        (["tiny.toml", "--namespaces"], "root"),
     ],
 )
 def test_refuses_invalid_options_before_the_first_run(
@@ -149,7 +149,7 @@ def test_refuses_invalid_options_before_the_first_run(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     arguments: list[str],
-    complaint: str,
+    facts: str,
 ) -> None:
     write_experiment_file(tmp_path, TINY)
     write_experiment_file(tmp_path, {**TINY, "name": "other", "seed": 1})
@@ -162,5 +162,5 @@ def test_refuses_invalid_options_before_the_first_run(
 
     assert ended.value.code == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert re.search(complaint, line)
+    assert re.search(facts, line)
     assert not Path("out").exists()

@@ -3,8 +3,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad_lab.cli import main
 from comlad_lab.study.shipped.demo import demo
 
@@ -32,17 +32,12 @@ def test_compares_four_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.parametrize(
-    ("rounds", "seed", "complaint"),
-    [
-        (0, 0, "--rounds = 0: must be at least 1"),
-        (300, -1, "--seed = -1: must be from 0"),
-        (300, 2**63, "--seed = 9223372036854775808: must be from 0"),
-    ],
+    ("rounds", "seed", "key"), [(0, 0, "--rounds"), (300, -1, "--seed"), (300, 2**63, "--seed")]
 )
 def test_refuses_options_before_anything_starts(
-    tmp_path: Path, rounds: int, seed: int, complaint: str
+    tmp_path: Path, rounds: int, seed: int, key: str
 ) -> None:
-    with pytest.raises(ConfigError, match=complaint):
+    with raises("invalid-value", key):
         demo(tmp_path / "out", rounds, seed, as_json=False, has_page=False)
 
     assert not (tmp_path / "out").exists()
@@ -64,12 +59,14 @@ def test_says_how_to_install_a_missing_package(
     with pytest.raises(SystemExit):
         main(["demo", "--out", str(tmp_path / "out")])
 
-    assert f"needs {package}: pip install 'comlad[lab]'" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert package in error
+    assert "pip install 'comlad[lab]'" in error
     assert not (tmp_path / "out").exists()
 
 
 def test_refuses_a_directory_it_cannot_write_to(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("a file")
 
-    with pytest.raises(ConfigError, match=r"--out: .* cannot be written"):
+    with raises("unwritable", "--out"):
         demo(tmp_path / "out", 300, 0, as_json=False, has_page=False)

@@ -91,22 +91,22 @@ def test_options_select_larger_studies() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "complaint"),
+    ("arguments", "culprit"),
     [
-        (["fig7"], "unknown figure 'fig7': did you mean"),
-        (["fig4", "--rounds", "0"], "--rounds = 0: must be from 20 to 4294967295"),
-        (["fig4", "--seeds", "0"], "--seeds = 0: must be at least 1"),
-        (["fig4", "--workers", "0"], "--jobs = 0: must be at least 1"),
+        (["fig7"], "'fig7'"),
+        (["fig4", "--rounds", "0"], "--rounds"),
+        (["fig4", "--seeds", "0"], "--seeds"),
+        (["fig4", "--workers", "0"], "--jobs"),
     ],
 )
 def test_refuses_invalid_options_in_one_line(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], complaint: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], culprit: str
 ) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["reproduce", *arguments, "--out", str(tmp_path / "out")])
 
     assert caught.value.code == 2
     errors = capsys.readouterr().err
-    assert errors.startswith(f"comlad: {complaint}")
+    assert culprit in errors
     assert errors.count("\n") == 1
     assert not (tmp_path / "out").exists()

@@ -9,7 +9,7 @@ import pytest
 import comlad_lab.study.shipped
 from comlad.aggregation import PREAGGREGATORS
 from comlad.experiment import read_experiment
-from comlad_lab.study import Results, RunResult, Study, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._tuning import Choices
@@ -41,13 +41,13 @@ def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
     )
 
 
-def random_results(study: Study) -> Results:
+def random_results(study: Study) -> StudyResults:
     rng = np.random.default_rng(0)
     runs = {}
     for variant in study.variants():
         rounds = variant.tables["rounds"]
         runs[tuple(variant.labels.values())] = [random_result(rng, rounds) for _ in study.seeds]
-    return Results(study, runs)
+    return StudyResults(study, runs)
 
 
 @pytest.mark.parametrize("name", STUDIES)
