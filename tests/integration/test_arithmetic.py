@@ -128,7 +128,9 @@ def test_names_an_unlike_device_once(
 
     assert summary["unlike"] == {"3": "MKL�"}
     assert [device.unlike for device in reader.status().devices] == ["", "", "", "MKL�"]
-    assert "devices 3 compute other last bits: MKL" in describe_outcome(summary)
+    assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
+        summary
+    )
     assert caplog.text.count("devices 3 compute other last bits: MKL") == 1
     assert "decoding takes relative differences of 3e-14 for rounding" in caplog.text
     assert "devices 0, 1, 2 compute the same bits as the server" in caplog.text

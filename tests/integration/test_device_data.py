@@ -231,7 +231,7 @@ def test_a_replay_names_devices_whose_data_has_changed(
         comlad(["report", str(files / "out"), "--replay", "--data", prepared.device_source])
 
     assert caught.value.code == 1
-    reason = "; during the run, devices 2 had other numbers of samples than now\n"
+    reason = "; the sample counts of devices 2 have changed since the run\n"
     assert reason in capsys.readouterr().out
 
 

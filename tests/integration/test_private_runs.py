@@ -245,4 +245,4 @@ def test_the_ledger_counts_over_restarts_of_device_and_server(tmp_path: Path) ->
     )
     report(server.out, replay=True)
     assert "planned were 2 in 4 rounds" in (server.out / "report.txt").read_text()
-    assert "cannot be repeated: its noise is secret" in (server.out / "report.txt").read_text()
+    assert "noise is secret" in (server.out / "report.txt").read_text()

@@ -153,7 +153,7 @@ class TestRun:
 
         for rounds in (3, 5):
             assert f"{rounds} rounds without the devices' state of [estimator] mom" in caplog.text
-        assert "estimator state of 3 of the devices" in repr(result)
+        assert "3 of the devices lost" in repr(result)
 
     def test_raises_if_it_diverges(self) -> None:
         with pytest.raises(RoundError, match="diverged"):
@@ -299,7 +299,7 @@ class TestStudy:
         three, five, total = capsys.readouterr().out.splitlines()
         assert three == "missing   three, seed 0"
         assert five.startswith("invalid   five, seed 0: ")
-        assert total == "2 runs, 0 finished, 1 cannot begin"
+        assert total == "2 runs, 0 finished, 1 cannot start"
 
     def test_draws_the_classes_of_each_split(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Report, "write", lambda *_: None)

@@ -130,7 +130,7 @@ def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture
     [
         ("out new.csv", "lacks smoker, ward: must have the columns age, smoker, ward"),
         (". new.csv", "has no model.json"),
-        ("out new.csv --out ./new.csv", "must be another file"),
+        ("out new.csv --out ./new.csv", "--out new.csv"),
     ],
 )
 def test_refuses(arguments: str, message: str, capsys: Capture) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -87,19 +88,21 @@ class StudyResults:
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
     def warnings(self) -> list[str]:
-        """The most frequent warnings, each with the number of affected runs and an example."""
-        affected: dict[str, list[str]] = {}
-        for labels, seed, run in self.all_runs():
-            for warning in dict.fromkeys(run.warnings):
-                name = ", ".join([*labels.values(), f"seed {seed}"])
-                affected.setdefault(warning, []).append(name)
-        total = len(self.runs) * len(self.study.seeds)
-        lines = [
-            f"{len(names)} of {total} runs, such as {names[0]}: {warning}"
-            for warning, names in sorted(affected.items(), key=lambda item: -len(item[1]))
-        ]
-        if (more := len(lines) - _MAX_WARNINGS) > 1:
-            lines[_MAX_WARNINGS:] = [f"{more} more warnings are listed in results.json"]
+        """The warnings of one example run per variant, with the most widespread ones first."""
+        counts = Counter(text for _, _, run in self.all_runs() for text in {*run.warnings})
+        examples: dict[str, str] = {}
+        for labels, runs in self.runs.items():
+            seed, run = max(
+                zip(self.study.seeds, runs, strict=True), key=lambda x: len(x[1].warnings)
+            )
+            for text in run.warnings:
+                examples.setdefault(text, ", ".join([*labels, f"seed {seed}"]))
+        total, lines = len(self.runs) * len(self.study.seeds), []
+        for text in sorted(examples, key=lambda text: -counts[text])[:_MAX_WARNINGS]:
+            share = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
+            lines.append(f"{share}{examples[text]}: {text}")
+        if more := len(counts) - len(lines):
+            lines.append(f"results.json lists {more} more warnings from the other runs")
         return lines
 
     def check_value(self, key: str, name: str) -> None:

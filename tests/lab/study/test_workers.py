@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import tomli_w
 from expected_errors import raises
-from study_samples import AXES, EXPERIMENT, result, study_of, thread, written
+from study_samples import AXES, EXPERIMENT, made_up, result, study_of, thread, written
 
 from comlad.experiment import read_experiment
 from comlad_lab.study import Changes, RunOptions, RunResult, StudyResults, _runner, complete_study
@@ -69,6 +69,18 @@ def test_both_engines_give_the_same_model() -> None:
     assert (result.rounds, result.uplink) == (networked.rounds, networked.uplink)
     assert result.metrics == networked.metrics
     assert "tcp" not in result.bytes["up"]
+
+
+def test_prints_the_warnings_of_one_run_per_variant(tmp_path: Path) -> None:
+    def outcome(rule: str, load: str, seed: int) -> RunResult:
+        return RunResult(warnings=[f"{rule} rose by {seed}", "shared"])
+
+    shared, mean, median, more = made_up(study_of(tmp_path, AXES), outcome).warnings()
+
+    assert shared == "8 of 8 runs, such as mean, d = 1, seed 0: shared"
+    assert mean.endswith("mean rose by 0")
+    assert median.endswith("median rose by 0")
+    assert "2 more" in more
 
 
 def test_a_diverging_run_ends_with_its_reason() -> None:

@@ -44,7 +44,7 @@ def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> N
     assert done.returncode == 0, done.stderr
     assert (view["id"], view["status"]["state"]) == ("out", "finished")
     assert "page: http://127.0.0.1:" in done.stdout
-    assert done.stdout.endswith(f"  page      {out}/page.html\n")
+    assert done.stdout.endswith(f"  dashboard {out}/page.html\n")
 
 
 @pytest.mark.integration

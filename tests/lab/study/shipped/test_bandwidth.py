@@ -140,7 +140,7 @@ def test_predicts_the_time_on_slow_links(tmp_path: Path, seconds: float, holds: 
         (["tiny.toml", "--target", "1"], "--target.*--uplink"),
         (["tiny.toml", "--uplink", "1mbit", "--target", "nan"], "--target.*nan"),
         (["tiny.toml", "--uplink", "1mbit,1mbit"], "--uplink.*1mbit,1mbit"),
-        (["tiny.toml", "--uplink", "10mbit,5"], "uplink.*'5'"),
+        (["tiny.toml", "--uplink", "10mbit,5"], "5.*rate"),
         (["tiny.toml", "--namespaces"], "root"),
     ],
 )

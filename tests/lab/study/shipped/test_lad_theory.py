@@ -4,9 +4,9 @@ import math
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.errors import ConfigError
 from comlad_lab.study.shipped.lad_theory import (
     Bounds,
     Parameters,
@@ -179,30 +179,28 @@ class TestSimplifiedError:
         assert Bounds(Parameters(10, 10, 2, 1.0)).simplified_error() == math.inf
 
     def test_refuses_compression(self) -> None:
-        with pytest.raises(ConfigError, match=r"^delta = 0\.5: must be 0"):
+        with raises("invalid-value", "delta"):
             Bounds(paper(delta=0.5)).simplified_error()
 
 
 @pytest.mark.parametrize(
-    ("numbers", "message"),
+    ("numbers", "key"),
     [
-        ((1, 1, 1, 1.0), "devices = 1: must be at least 2"),
-        ((10, 5, 1, 1.0), "honest = 5: must be more than half of 10"),
-        ((10, 11, 1, 1.0), "honest = 11: "),
-        ((10, 8, 0, 1.0), "load = 0: must be from 1 to 10"),
-        ((10, 8, 11, 1.0), "load = 11: "),
-        ((10, 8, 1, -1.0), "kappa = -1.0: "),
-        ((10, 8, 1, math.inf), "kappa = inf: "),
+        ((1, 1, 1, 1.0), "devices"),
+        ((10, 5, 1, 1.0), "honest"),
+        ((10, 11, 1, 1.0), "honest"),
+        ((10, 8, 0, 1.0), "load"),
+        ((10, 8, 11, 1.0), "load"),
+        ((10, 8, 1, -1.0), "kappa"),
+        ((10, 8, 1, math.inf), "kappa"),
     ],
 )
-def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], key: str) -> None:
+    with raises("invalid-value", key):
         Parameters(*numbers)
-
-    assert str(caught.value).startswith(message)
 
 
 @pytest.mark.parametrize("smoothness", [0.0, -1.0, math.inf, math.nan])
 def test_refuses_an_impossible_smoothness(smoothness: float) -> None:
-    with pytest.raises(ConfigError, match=r"^smoothness = .*: must be a positive number$"):
+    with raises("invalid-value", "smoothness"):
         paper(smoothness=smoothness)
