@@ -1,4 +1,4 @@
-"""The comlad command."""
+"""The `comlad` command."""
 
 import argparse
 import logging
@@ -18,15 +18,15 @@ logger = logging.getLogger(__name__)
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command; exits with 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
-    options = _parser().parse_args(arguments)
-    logging.basicConfig(level=options.log_level.upper(), format="comlad: %(message)s")
+    """Run the command. The exit status is 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
+    options = vars(_parser().parse_args(arguments))
+    logging.basicConfig(level=options.pop("log_level").upper(), format="comlad: %(message)s")
     configure_grpc()
     skip_collection_at_exit()
     keep_freed_memory()
     try:
         with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
-            options.run(options)
+            options.pop("command").run(options)
     except ComladError as error:
         logger.debug("failed", exc_info=True)
         print(f"comlad: {error}", file=sys.stderr)
@@ -34,13 +34,13 @@ def main(arguments: list[str] | None = None) -> None:
     except KeyboardInterrupt:
         print("comlad: interrupted; the results so far are kept", file=sys.stderr)
         sys.exit(130)
-    except BrokenPipeError:  # for instance piped into head
+    except BrokenPipeError:  # for example when piped into head
         sys.stderr.close()
         sys.exit(1)
-    except OSError as error:  # a disk that is full, for instance
+    except OSError as error:  # for example a full disk
         print(f"comlad: {error}", file=sys.stderr)
         sys.exit(1)
-    except Exception as error:  # for instance of a problem from another package
+    except Exception as error:  # for example from a custom component
         logger.debug("failed", exc_info=True)
         print(f"comlad: {describe_exception(error)}", file=sys.stderr)
         sys.exit(1)
@@ -56,11 +56,11 @@ def _parser() -> argparse.ArgumentParser:
         "--log-level",
         default="warning",
         choices=["debug", "info", "warning", "error"],
-        help="lowest level of log messages; debug adds tracebacks (default: %(default)s)",
+        help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    for add_command in COMMANDS:
-        add_command(commands.add_parser)
+    for command in COMMANDS:
+        command.add_to(commands.add_parser)
     return parser
 
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.datasets import Data
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, byzantine_devices
+from comlad.experiment import Experiment, byzantine_devices
 
 if TYPE_CHECKING:  # matplotlib is optional
     from comlad_lab.figures import StyledFigure
@@ -35,9 +36,9 @@ class ClassCounts:
     byzantine: frozenset[int]
 
 
-def count_classes(prepared: Prepared) -> ClassCounts | None:
+def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
     """Count the training samples; None if the data has no class labels."""
-    experiment, train = prepared.experiment, prepared.all_data.train
+    train = data.train
     if not {"labels", "sizes"} <= train.keys() or train["labels"].ndim != 1:
         return None
     classes, codes = np.unique(train["labels"], return_inverse=True)
@@ -49,7 +50,7 @@ def count_classes(prepared: Prepared) -> ClassCounts | None:
     by_device = experiment.keeps_subsets
     is_known = by_device and not experiment.devices.redraw
     byzantine = byzantine_devices(experiment.devices, experiment.seed) if is_known else ()
-    names = prepared.data.encoding and prepared.data.encoding.classes
+    names = data.encoding and data.encoding.classes
     # Logistic regression encodes the first class as −1.
     labels = tuple(names[max(code, 0)] if names else str(code) for code in map(int, classes))
     return ClassCounts(counts, labels, by_device, frozenset(byzantine))

@@ -1,4 +1,4 @@
-"""The in-process engine: simulate an experiment, and write its results and checkpoints."""
+"""The in-process engine: simulate an experiment and write its results and checkpoints."""
 
 import logging
 import time
@@ -34,21 +34,18 @@ def run_inprocess(
     resumed: Checkpoint | None = None,
     before_round: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
-    """Run an experiment to its end; returns the contents of summary.json.
+    """Run an experiment and return the contents of summary.json.
 
     Args:
-        per_process: Number of devices that would share a process; determines the message bytes.
-        watch: Called after every round with its number, and its metrics if the model was evaluated.
-        participation: The missing and rejected replies of each round; None: every reply is accepted.
-        checkpoints: Writes the checkpoints, if any.
-        resumed: The checkpoint from which the run continues.
-        before_round: Called before every round; an exception that it raises ends the run.
+        per_process: The number of devices that would share a process; affects the byte counts.
+        watch: Called after each round with its number and, if evaluated, its metrics.
+        participation: The missing and rejected replies of each round, to replay a recorded run.
+        before_round: Called before each round; if it raises, the run ends.
 
     Raises:
-        ConfigError: The attack is a separate program.
-        RoundError: The run diverged, or a round had too few replies. The results are written.
+        RoundError: The run diverged or a round had too few replies. The results are still written.
     """
-    # The number of BLAS threads changes the last bits of products.
+    # The number of BLAS threads affects floating-point rounding.
     with threadpool_limits(1):
         simulation = Simulation(
             prepared,
@@ -60,7 +57,7 @@ def run_inprocess(
         seconds_before: float = 0.0 if resumed is None else resumed.totals["seconds"]
 
         def save_checkpoint(at_the_end: bool = False) -> None:
-            # The run may have ended within a round, or before the round was written.
+            # The run may have ended in the middle of a round, or before the round was written.
             complete = session.is_resumable and simulation.recorded == results.rounds
             if checkpoints is None or not complete:
                 return
@@ -75,7 +72,7 @@ def run_inprocess(
                         Checkpoint(snapshot, results.rounds_bytes(), {"seconds": seconds})
                     )
                 except OSError as error:
-                    logger.error("no checkpoint after %d rounds: %s", results.rounds, error)
+                    logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
         try:
             while not session.is_over:
@@ -108,7 +105,7 @@ def run_inprocess(
 
 
 def has_large_device_states(prepared: Prepared) -> bool:
-    """Check for optimizer states that are too large to stay with the results of a finished run."""
+    """Return True if the devices' optimizer states are too large to keep after a run finishes."""
     experiment = prepared.experiment
     vectors = experiment.devices.count * experiment.estimator.state_size.device
     size = vectors * prepared.width * prepared.dtype.itemsize

@@ -1,4 +1,4 @@
-"""`comlad list`: the parts that an experiment can have, as text, as JSON and as a Markdown page."""
+"""`comlad list`: list the available components as text, JSON or Markdown."""
 
 import inspect
 import json
@@ -17,8 +17,9 @@ from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
+from comlad_lab.tables import Table
 
-__all__ = ["REGISTRIES", "describe_parts", "parameter_meanings", "parts_page", "print_parts"]
+__all__ = ["REGISTRIES", "algorithms_page", "list_components", "parameter_meanings"]
 
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.family: registry
@@ -36,11 +37,11 @@ REGISTRIES: dict[str, Registry[Any]] = {
 
 _HEAD = """# Algorithms
 
-Every part that an experiment can have: what it computes, its parameters and its source. Generated
-from the docstrings by `comlad list --markdown`; `comlad list` prints a short form, which includes
-the parts of other installed packages.
+This page describes every built-in component: what it computes, its parameters and its source. It is
+generated from the docstrings by `comlad list --markdown`. `comlad list` prints a short version that
+also includes the components of other installed packages.
 
-An experiment file names a part by its kind; the other keys of the table are its parameters:
+An experiment file selects a component with `kind`. The other keys of the table are its parameters:
 
 ```toml
 [aggregator]
@@ -49,48 +50,53 @@ trim = 0.1
 before = [{ kind = "nnm" }]
 ```
 
-The kind can also be a class of your own, in a Python file beside the experiment file:
+`kind` can also name a custom class in a Python file next to the experiment file:
 `kind = "./my_attack.py:Mirror"`.
 
-Notation: N (or n) devices, H of them honest; f, the number of Byzantine devices that a rule
-expects; Q, the length of the model; d, the load; x, the model; g, a gradient or a coded vector;
-C, a compressor.
+Notation: there are N (or n) devices, of which H are honest. f is the number of Byzantine devices
+that an aggregator expects, Q the number of model parameters, d the load, x the model, g a gradient
+or coded vector, and C a compressor.
 """
 
 _FAMILY_TEXTS = {
     "problems": "The data, its partition into N subsets, and the loss f_k of each subset.",
-    "codings": "Which subsets a device computes in a round, how it encodes their gradients, "
-    "and whether the server decodes them.",
-    "estimators": "What a device computes from its coded gradients before compression, with state "
-    "from earlier rounds.",
-    "compressors": "C(·), and the payload that is sent. A list of two tables, `[[compressor]]`, "
-    "is a chain: the second compresses the values that the first one keeps.",
-    "attacks": "What a Byzantine device sends instead of its honest vector.",
-    "preaggregators": "What is done to the vectors before the rule, in `[aggregator] before`: any "
-    "number of them in any order.",
-    "aggregators": "The robust rule. A vector with a value that is not finite is dropped before "
-    "the rule, which then expects one Byzantine device fewer.",
-    "steps": "The update of the model.",
+    "codings": "A coding assigns subsets to devices, combines their gradients on each device, and "
+    "may decode them on the server.",
+    "estimators": "An estimator turns a device's coded gradients into the update that is "
+    "compressed. It may keep state across rounds.",
+    "compressors": "A compressor defines C(·) and the payload on the wire. Two `[[compressor]]` "
+    "tables form a chain: the second compresses the values that the first one keeps.",
+    "attacks": "An attack replaces the honest update of a Byzantine device.",
+    "preaggregators": "Pre-aggregators transform the updates before aggregation. List any number "
+    "of them, in any order, in `[aggregator] before`.",
+    "aggregators": "An aggregator combines the updates. An update with a non-finite value is "
+    "dropped first, and the aggregator then expects one fewer Byzantine device.",
+    "steps": "The server optimizer, which applies the aggregate to the model.",
 }
 
 _ARGUMENTS = "\n\nArgs:\n"
 
 
-def describe_parts(family: str | None) -> dict[str, list[dict[str, Any]]]:
-    """Kind, summary, parameters and package of every part of one family, or of all."""
+def list_components(family: str | None, *, as_json: bool, markdown: bool) -> None:
+    """Print the components of one family, or of all families."""
+    if markdown and (as_json or family):
+        message = "--markdown prints all families; it cannot be combined with FAMILY or --json"
+        raise ConfigError(message, key="--markdown", code="conflict")
     if family is not None and family not in REGISTRIES:
         raise unknown("family", family, REGISTRIES)
-    return {
+    if markdown:
+        print(algorithms_page(), end="")
+        return
+    families = {
         name: [_describe(registry, kind) for kind in registry.kinds()]
         + [_describe_shadowed(kind, package) for kind, package in registry.shadowed().items()]
         for name, registry in REGISTRIES.items()
         if family in (None, name)
     }
-
-
-def print_parts(family: str | None) -> None:
-    """Print `describe_parts` as text."""
-    for name, parts in describe_parts(family).items():
+    if as_json:
+        print(json.dumps(families, indent=2))
+        return
+    for name, parts in families.items():
         print(name)
         for part in parts:
             parameters = ", ".join(
@@ -101,8 +107,8 @@ def print_parts(family: str | None) -> None:
             print(f"  {part['kind']}({parameters}){package}\n      {part['summary']}")
 
 
-def parts_page() -> str:
-    """The text of docs/algorithms.md, with the parts that come with comlad."""
+def algorithms_page() -> str:
+    """The text of docs/algorithms.md, which covers the built-in components."""
     sections = [_HEAD]
     for family, registry in REGISTRIES.items():
         sections.append(f"## {family.capitalize()}\n\n{_FAMILY_TEXTS[family]}\n")
@@ -115,7 +121,7 @@ def parts_page() -> str:
 
 
 def parameter_meanings(part: type[Any]) -> dict[str, str]:
-    """The text for each parameter in the Args sections of a part and its base classes."""
+    """The description of each parameter, from the Args sections of a class and its bases."""
     docs = [inspect.getdoc(base) or "" for base in reversed(part.__mro__)]
     arguments = "\n".join(doc.partition(_ARGUMENTS)[2] for doc in docs)
     entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
@@ -145,13 +151,13 @@ def _describe(registry: Registry[Any], kind: str) -> dict[str, Any]:
 
 
 def _describe_shadowed(kind: str, package: str) -> dict[str, Any]:
-    summary = f"Not used: comlad has a {kind!r} of its own; give it another name."
+    summary = f"Ignored: comlad has a built-in {kind!r}. Rename this one to use it."
     return {"kind": kind, "summary": summary, "package": package, "parameters": {}}
 
 
 def _type_name(hint: Any) -> str:
-    """A type as Python writes it."""
-    if get_origin(hint) is Union:  # of a Literal and another type; Python writes Union[…]
+    """Format a type hint in Python syntax."""
+    if get_origin(hint) is Union:  # Python prints a union with a Literal as Union[…]
         return " | ".join(map(_type_name, get_args(hint)))
     if hint is NoneType:
         return "None"
@@ -182,60 +188,44 @@ def _plain_type_name(hint: Any) -> str:
 
 
 def _escape(text: str) -> str:
-    """The text with vertical bars and angle brackets that are not Markdown."""
+    """Escape the characters that Markdown would treat as table or HTML syntax."""
     return text.replace("|", r"\|").replace("<", r"\<")
 
 
 def _kappa_table(registry: Registry[Any]) -> str:
-    """Robustness coefficient κ of every rule for which one is proven."""
-    settings = [(100, 20), (100, 30), (20, 4)]
-    lines = [
-        "A rule is (f, κ)-robust if for any n − f of the vectors ‖A − mean‖² ≤ κ · (mean of "
-        "‖vector − mean‖²) over those (LAD, Definition 1). Where that is proven, κ at",
-        "",
-        "| rule | " + " | ".join(f"n = {n}, f = {f}" for n, f in settings) + " |",
-        "|---|" + "---|" * len(settings),
-    ]
+    """The robustness coefficient κ of every aggregator for which one is proven."""
+    settings, rows = [(100, 20), (100, 30), (20, 4)], []
     for kind in sorted(registry.builtin):
-        try:
-            rule = registry.read({"kind": kind})
-        except ConfigError:  # has a required parameter
+        if any(field.default is MISSING for field in fields(registry.builtin[kind])):
             continue
-        kappas = [
-            rule.kappa(n, f) if isinstance(rule, RobustAggregator) else math.inf
-            for n, f in settings
-        ]
-        if any(map(math.isfinite, kappas)):
-            cells = [f"{kappa:.3g}" if math.isfinite(kappa) else "–" for kappa in kappas]
-            lines.append(f"| {kind} | " + " | ".join(cells) + " |")
-    return "\n".join([*lines, ""])
+        if isinstance(aggregator := registry.read({"kind": kind}), RobustAggregator):
+            kappas = [aggregator.kappa(n, f) for n, f in settings]
+            if any(map(math.isfinite, kappas)):
+                rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
+    table = Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows)
+    return (
+        "An aggregator A is (f, κ)-robust if ‖A − mean‖² ≤ κ · (mean of ‖vector − mean‖²) for every "
+        f"subset of n − f vectors (LAD, Definition 1). The proven values of κ are:\n\n{table.to_markdown()}\n"
+    )
 
 
 def _error_table(registry: Registry[Any]) -> str:
-    """Error bounds δ and α, and bits, of the compressors."""
-    dimension, parameters = 100, {"keep": 30, "levels": 4}
-    lines = [
-        f"At Q = {dimension}, with default parameters except `keep = 30`, `levels = 4`: δ of "
-        "E‖C(g) − g‖² ≤ δ‖g‖² for unbiased compressors, α of E‖C(g) − g‖² ≤ (1 − α)‖g‖², and the "
-        "bits of a vector, indices at their entropy.",
-        "",
-        "| compressor | δ | α | bits |",
-        "|---|---|---|---|",
-    ]
+    """The error bounds δ and α and the payload size of each compressor."""
+    dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []
     for kind in sorted(registry.builtin):
         names = {field.name for field in fields(registry.builtin[kind])}
         table = {key: value for key, value in parameters.items() if key in names}
         compressor = registry.read({"kind": kind, **table})
-        if not isinstance(compressor, HasErrorBounds):
-            continue
-        numbers = (
-            compressor.delta(dimension),
-            compressor.alpha(dimension),
-            compressor.payload_bits(dimension),
-        )
-        cells = ["–" if number is None else f"{number:.4g}" for number in numbers]
-        lines.append(f"| {kind} | " + " | ".join(cells) + " |")
-    return "\n".join([*lines, ""])
+        if isinstance(compressor, HasErrorBounds):
+            bounds = compressor.delta, compressor.alpha, compressor.payload_bits
+            numbers = [bound(dimension) for bound in bounds]
+            rows.append([kind, *("–" if x is None else f"{x:.4g}" for x in numbers)])
+    return (
+        "An unbiased compressor satisfies E‖C(g) − g‖² ≤ δ‖g‖², and a contractive one satisfies "
+        f"E‖C(g) − g‖² ≤ (1 − α)‖g‖². The table shows δ, α and the bits per vector for Q = {dimension}, "
+        "with `keep = 30`, `levels = 4` and otherwise default parameters. Indices are counted at "
+        f"their entropy.\n\n{Table(['compressor', 'δ', 'α', 'bits'], rows).to_markdown()}\n"
+    )
 
 
 _OVERVIEWS = {"aggregators": _kappa_table, "compressors": _error_table}

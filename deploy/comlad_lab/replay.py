@@ -1,4 +1,4 @@
-"""Repeat a recorded run in this process, with the same missing and rejected replies."""
+"""Replay a recorded run in this process, with the same missing and rejected replies."""
 
 import json
 from collections.abc import Sequence
@@ -32,15 +32,13 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """Result of repeating a run in this process.
+    """The result of replaying a run.
 
     Args:
-        equal: Whether both runs gave the same model.
-        model_sha256: Digest of the repeated run's model.
-        absences: Number of missing and rejected replies, which the repeated run left out too.
-        changed_data: Ids of devices that claimed another number of samples in some round than the
-            repeated run had: their data has changed, or they did not always report.
-        decoding: From `describe_decoding`.
+        equal: True if the replay produced the recorded model.
+        absences: The number of missing and rejected replies, which the replay also omitted.
+        changed_data: The devices whose recorded sample count differs from the replay's.
+        decoding: The result of `describe_decoding`.
     """
 
     equal: bool
@@ -51,22 +49,14 @@ class Replay:
 
 
 def replay_run(run: RunReader, data: str | None) -> Replay:
-    """Repeat the rounds of a run that was read to its end.
-
-    Args:
-        run: It may have been stopped before its last round.
-        data: The devices' own data, as in `with_device_data`.
-
-    Raises:
-        ConfigError: Its files are incomplete, or its attack is a separate program.
-    """
+    """Replay the recorded rounds of a fully read run; `data` is as in `with_device_data`."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
     totals, file = run.totals, run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
-    with threadpool_limits(1):  # the number of BLAS threads changes the last bits
+    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(prepared, participation=participation)
         failed = [t for t in range(totals.rounds) if simulation.run_round().outcome.decode_failed]
     recorded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
@@ -81,9 +71,9 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
 def with_recorded_data(
     prepared: Prepared, source: str, participation: Sequence[Participation]
 ) -> Prepared:
-    """Add the devices' own samples, to repeat a recorded run.
+    """Load the device data for a replay.
 
-    The data of devices without an accepted reply need not exist: nobody may have taken their seats.
+    Devices without any accepted reply need no data, since they may never have connected.
     """
     count = prepared.experiment.devices.count
     devices = {device for each in participation for device in each.accepted(count)}
@@ -93,22 +83,22 @@ def with_recorded_data(
 
 
 def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:
-    """The participation of the first rounds in a file; raises ConfigError if it has not all."""
+    """Read the participation of the first rounds; raises ConfigError if the file has fewer."""
     with reading(file), error_context(f"{file}:"), file.open(encoding="utf-8") as lines:
         return read_participation(lines, devices, rounds)
 
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:
-    """Those of the first rounds in a rounds.jsonl whose gradient code could not be decoded."""
+    """The rounds, among the first `rounds` in rounds.jsonl, in which decoding failed."""
     with reading(file), file.open(encoding="utf-8") as lines:
         records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
         return [record.round for record in records if record.decode_failed]
 
 
-def describe_decoding(recorded: Sequence[int], repeated: Sequence[int]) -> str:
-    """Name the rounds that only one of two runs decoded, given the undecoded ones; else empty."""
+def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
+    """Compare the undecoded rounds of a run and its replay; empty if they are the same."""
     differences = {
-        "the repetition decodes rounds {}, which the run did not": {*recorded} - {*repeated},
-        "the run decoded rounds {}, which the repetition does not": {*repeated} - {*recorded},
+        "the replay decoded rounds {}, but the original run did not": {*recorded} - {*replayed},
+        "the original run decoded rounds {}, but the replay did not": {*replayed} - {*recorded},
     }
     return "; ".join(text.format(write_ids(sorted(of))) for text, of in differences.items() if of)

@@ -1,4 +1,4 @@
-"""`comlad run`: run an experiment on one of the engines."""
+"""`comlad run`: run an experiment in this process, or as a server and device processes."""
 
 import json
 import logging
@@ -51,20 +51,14 @@ logger = logging.getLogger(__name__)
 
 Engine = Literal["processes", "inprocess"]
 
-_PAGE = "127.0.0.1:0"
-# With the checkpoints, which a new run in the same directory removes.
+_DASHBOARD_ADDRESS = "127.0.0.1:0"
+# Inside the checkpoint directory, so that a new run in the same directory removes them too.
 _DEVICE_STATES = Path("checkpoints", "devices")
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOptions:
-    """Where a run resumes, and how often it writes a checkpoint.
-
-    Args:
-        resume: Whether to resume the run in the output directory, if there is one.
-        resume_from: The checkpoint to resume from; None: the newest.
-        every: Rounds between two checkpoints.
-    """
+    """Checkpoint every `every` rounds; `resume` uses `resume_from` or the latest checkpoint."""
 
     resume: bool = False
     resume_from: Path | None = None
@@ -75,7 +69,7 @@ class CheckpointOptions:
 
     @property
     def arguments(self) -> list[str]:
-        """The same as command-line options of comlad-server."""
+        """The equivalent command-line options of comlad-server."""
         arguments = ["--checkpoint-every", str(self.every)]
         if self.resume:
             arguments.append("--resume")
@@ -94,35 +88,40 @@ def run_file(
     report: bool,
     out: Path | None,
     as_json: bool,
-    participation: Path | None,
-    checkpoint_options: CheckpointOptions,
+    replay: Path | None,
+    resume: bool,
+    resume_from: Path | None,
+    checkpoint_every: int,
     track: Kind | None,
     in_browser: bool,
-    overwrite: bool = False,
+    overwrite: bool,
 ) -> None:
     """Run an experiment file and print its summary."""
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    resume = resume or resume_from is not None
+    checkpoint_options = CheckpointOptions(resume, resume_from, checkpoint_every)
     if track is not None:
         check_installed(track, "--track")
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    directory = out or default_directory(
-        experiment.name, resume=checkpoint_options.resume, overwrite=overwrite
-    )
-    if checkpoint_options.resume:
-        prepared = with_checkpoint_scales(directory, prepared, checkpoint_options.resume_from)
+    directory = out or default_directory(experiment.name, resume=resume, overwrite=overwrite)
+    if resume:
+        prepared = with_checkpoint_scales(directory, prepared, resume_from)
     attended = undecoded = None
-    if participation is not None:
+    if replay is not None:
         if engine != "inprocess":
-            raise ConfigError(f"--replay {participation}: must be used with --engine inprocess")
+            raise ConfigError(
+                "--replay requires --engine inprocess", key="--replay", code="conflict"
+            )
         with error_context("--replay"):
-            attended = participation_in(participation, experiment.devices.count, experiment.rounds)
-        undecoded = undecoded_in(participation, experiment.rounds) if prepared.decoder else None
+            attended = participation_in(replay, experiment.devices.count, experiment.rounds)
+        undecoded = undecoded_in(replay, experiment.rounds) if prepared.decoder else None
     reporting = frozenset[int]()
     if report:
         if engine != "processes" or data is None:
-            raise ConfigError("--report: must be with --data, and without --engine inprocess")
+            message = "--report requires --data and --engine processes"
+            raise ConfigError(message, key="--report", code="conflict")
         honest, _ = process_groups(experiment.devices, experiment.seed, per_process)
         reporting = frozenset(device for ids in honest for device in ids)
     if data is not None and attended is not None:
@@ -130,7 +129,7 @@ def run_file(
     elif data is not None:
         prepared = with_device_data(prepared, data, reporting)
     prepared.check_device_data()
-    # A recorded run has the weights that its devices stated.
+    # A replay uses the weights that the devices stated in the recorded run.
     weight_warnings = prepared.check_weights() if attended is None else []
     for warning in (*run_warnings(prepared), *weight_warnings):
         logger.warning("%s", warning)
@@ -144,7 +143,7 @@ def run_file(
                 start_tracker()
                 if event["event"] == "page":
                     if not as_json:
-                        print(f"page: {event['url']}", flush=True)
+                        print(f"dashboard: {event['url']}", flush=True)
                     open_browser(event["url"])
                 show(event)
 
@@ -156,11 +155,13 @@ def run_file(
                 watch,
                 participation=attended,
                 checkpoint_options=checkpoint_options,
-                has_page=in_browser,
+                dashboard=in_browser,
                 overwrite=overwrite,
             )
         if undecoded is not None:
-            _warn_of_other_decoding(undecoded, directory, experiment.rounds)
+            replayed = undecoded_in(directory / "rounds.jsonl", experiment.rounds)
+            if difference := describe_decoding(undecoded, replayed):
+                logger.warning("%s", difference)
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, directory))
     check_steps(summary)
 
@@ -175,21 +176,18 @@ def run_prepared(
     network: Network | None = None,
     participation: Sequence[Participation] | None = None,
     checkpoint_options: CheckpointOptions | None = None,
-    has_page: bool = False,
+    dashboard: bool = False,
     overwrite: bool = False,
 ) -> dict[str, Any]:
-    """Run an experiment; returns the contents of summary.json.
+    """Run an experiment, write its results to `directory`, and return its summary.
 
     Args:
-        directory: Where the results are written.
-        per_process: Number of devices in a process.
-        watch: Called with the run's events.
-        network: The links of the device processes; None: loopback.
-        participation: The missing and rejected replies of each round of an earlier run, to repeat
-            it with the in-process engine.
-        checkpoint_options: None: write no checkpoints, and resume no earlier run.
-        has_page: Whether browsers of this machine can show the run; an event has the URL.
-        overwrite: Replace existing results instead of raising an error.
+        per_process: The number of devices per process.
+        watch: Called with each event of the run.
+        network: The links of the device processes (default: loopback).
+        participation: The missing and rejected replies of a recorded run, for an in-process replay.
+        checkpoint_options: If None, the run neither writes checkpoints nor resumes.
+        dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
     """
     resume = checkpoint_options is not None and checkpoint_options.resume
     resume_from = None if checkpoint_options is None else checkpoint_options.resume_from
@@ -206,40 +204,39 @@ def run_prepared(
             arguments, state = checkpoint_options.arguments, directory / _DEVICE_STATES
         if overwrite:
             arguments.append("--overwrite")
-        if has_page:
-            arguments += ["--page", _PAGE]
+        if dashboard:
+            arguments += ["--page", _DASHBOARD_ADDRESS]
 
         def observe(event: dict[str, Any]) -> None:
             if event["event"] == "resumed" and not (directory / _DEVICE_STATES).exists():
                 _warn_of_lost_states(prepared, event["round"])
             watch(event)
 
-        summary = run_until_signal(
-            run_processes(
-                prepared,
-                directory,
-                per_process,
-                observe,
-                network,
-                server_options=arguments,
-                state=state,
-            )
+        work = run_processes(
+            prepared,
+            directory,
+            per_process,
+            observe,
+            network,
+            server_options=arguments,
+            state=state,
         )
+        summary = run_until_signal(work)
         _drop_large_states(prepared, directory, summary)
         return summary
-    local_group(prepared)  # refuses `[attack] command` before anything is written
+    local_group(prepared)  # rejects `[attack] command` before anything is written
     checkpoints = None
     if checkpoint_options is not None:
         checkpoints = Checkpoints(directory, prepared, checkpoint_options.every)
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
-        ExitStack() as page_end,  # after the others, so that an interrupt ends it at once
+        ExitStack() as page_end,  # exits last, so that an interrupt stops the dashboard immediately
         defer_interrupts() as check_signals,
         Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
     ):
-        if has_page:
-            page = Dashboard(_PAGE)
+        if dashboard:
+            page = Dashboard(_DASHBOARD_ADDRESS)
             page_end.enter_context(page.served(directory))
             watch({"event": "page", "url": page.url})
         summary = run_inprocess(
@@ -257,7 +254,7 @@ def run_prepared(
 
 
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
-    """Delete the devices' states and their model from a finished run, if they are large."""
+    """After a finished run, delete the device states and the downlink model if they are large."""
     if "stopped" not in summary and has_large_device_states(prepared):
         shutil.rmtree(directory / _DEVICE_STATES, ignore_errors=True)
         drop_sent_model(directory, summary["rounds"])
@@ -272,14 +269,8 @@ def _print_setting(prepared: Prepared) -> None:
         print(f"privacy: {line}", flush=True)
 
 
-def _warn_of_other_decoding(undecoded: Sequence[int], directory: Path, rounds: int) -> None:
-    """Warn unless the run in a directory failed to decode the same rounds as the one it repeats."""
-    if difference := describe_decoding(undecoded, undecoded_in(directory / "rounds.jsonl", rounds)):
-        logger.warning("%s", difference)
-
-
 def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
-    """Warn of the states that new devices lack when a run is resumed after so many rounds."""
+    """Warn if a resumed run lacks device state that affects the model."""
     experiment, lost = prepared.experiment, []
     estimator, attack = experiment.estimator, experiment.attack
     if not can_recover_fully(estimator):
@@ -287,13 +278,15 @@ def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     simulates = getattr(attack, "uses_honest_vectors", False) and keeps_device_state(estimator)
     if experiment.devices.byzantine_count and (simulates or isinstance(attack, StatefulAttack)):
         lost.append("[attack]")
-    hint = "a run that begins and resumes with --engine inprocess loses nothing"
+    hint = "to keep that state, start and resume the run with --engine inprocess"
     if has_large_device_states(prepared):
-        hint = "a state of this size is kept only until the last round, and for the same --engine"
+        hint = (
+            "state this large is kept only for unfinished runs that resume with the same --engine"
+        )
     if lost and round < experiment.rounds:
         logger.warning(
-            "resumed after %d rounds without the devices' state of %s, so the model can differ "
-            "from that of an uninterrupted run; %s",
+            "resumed after %d rounds without the devices' %s state, so the model may differ from "
+            "an uninterrupted run; %s",
             round,
             " and ".join(lost),
             hint,

@@ -1,4 +1,4 @@
-"""`comlad verify`: check the record of an audited run, and repeat its catches and some rounds."""
+"""`comlad verify`: check the record of an audited run, and recompute its findings."""
 
 import json
 from collections.abc import Collection, Iterator, Sequence
@@ -13,7 +13,7 @@ from threadpoolctl import threadpool_limits
 from comlad.audit import AuditedReplies, Case, KeptReplies, RoundAudit, Verifier
 from comlad.config import error_context, require
 from comlad.engine import ServerState, array_digest, plan_round
-from comlad.errors import ComladError, ConfigError, MessageError
+from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start
 from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Session, Simulation
@@ -30,19 +30,16 @@ __all__ = ["VerificationError", "verify"]
 
 
 class VerificationError(ComladError):
-    """A file of a run was changed, or does not show what the run has recorded."""
+    """A file of a run was modified, or its evidence does not support the record."""
+
+    code: ErrorCode = "mismatch"
 
 
 def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
-    """Verify an audited run that has ended; yields a line for each check that holds.
+    """Verify a finished audited run, and yield one line per passed check.
 
-    Args:
-        directory: The run's.
-        rounds: The number of random rounds whose replies are all computed again.
-
-    Raises:
-        ConfigError: The directory has no such run, or a file cannot be read.
-        VerificationError: A check has failed.
+    With `rounds`, also replay the run and recompute all updates of that many random rounds.
+    Raises VerificationError at the first failed check.
     """
     require(rounds >= 0, "--rounds", rounds, "must be at least 0")
     chain, run = _check_chain(directory / "rounds.jsonl"), RunReader(directory)
@@ -55,32 +52,33 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
             "model.npy": summary["model_sha256"] == model_sha256(read_start(str(directory))),
         }
     for name, is_same in same.items():
-        _require(is_same, f"{directory / name}: does not agree with summary.json")
+        _require(is_same, f"{directory / name} does not agree with summary.json")
     yield f"record: {len(participation):,} rounds, unchanged; digest {_digest(directory, chain)}"
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
-    with threadpool_limits(1):  # the number of BLAS threads changes the last bits
+    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         yield from _check_findings(directory, prepared, participation)
         if rounds:
             yield _check_rounds(directory, prepared, participation, rounds, summary["model_sha256"])
 
 
 def _check_chain(file: Path) -> str:
-    """Check the digest at the end of each line; returns the last one."""
+    """Check the hash chain over the lines of rounds.jsonl, and return its last link."""
     link = b""
     with reading(file), file.open("rb") as lines:
         for round, line in enumerate(lines):
             if not round and b'"chain"' not in line and b'"audited"' not in line:
-                raise ConfigError(f"{file.parent}: must be a run with [audit]")
+                message = f"the run in {file.parent} has no [audit], so there is nothing to verify"
+                raise ConfigError(message, key="audit", code="missing")
             right, link = chained(unchained(line)[0], link)
             _require(line == right, f"{file}: the line of round {round} was changed")
     return link.decode()
 
 
 def _has_totals(run: RunReader) -> bool:
-    """Check the findings, metrics and counts of the summary against the sums of the rounds."""
+    """Return True if the summary's findings, metrics and counts match the recorded rounds."""
     summary, totals = run.ended(), run.totals
-    if summary["rounds"] > totals.rounds:  # it was stopped, and could not write its last line
+    if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
         return bool(summary["audit"]["caught"] == totals.findings)
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
@@ -96,7 +94,7 @@ def _has_totals(run: RunReader) -> bool:
 
 
 def _digest(directory: Path, chain: str) -> str:
-    """One SHA-256 of the record, the summary with the experiment, the model and the evidence."""
+    """A single SHA-256 digest over the record, the summary, the model and the evidence."""
     digest = sha256(chain.encode())
     names = "summary.json", "model.npy", "model.json", "model.safetensors"
     for pattern in (*names, f"{AUDITS}/*/finding.json"):
@@ -114,33 +112,35 @@ def _check_findings(
         assert audit is not None
         for finding in audit.findings:
             sentence = printable(finding.sentence)
-            _require(finding in written, f"{directory}: has no evidence that {sentence}")
+            _require(finding in written, f"{directory} has no evidence that {sentence}")
             written.remove(finding)
             if finding.kind != "wrong":
-                yield f"the server's word only: {sentence}"
+                yield f"cannot be checked: {sentence}"
                 continue
             case, scale = read_case(directory, finding)
-            # After a restart, the record may have another run of the finding's round.
+            # After a restart, the record may contain a second attempt at the finding's round.
             if finding.round == round and finding.device in audit.audited:
                 found = array_digest(case.assignment.model).hex(), case.sent.digest()
                 recorded = audit.model_sha256, audit.replies_sha256[finding.device]
-                _require(found == recorded, f"not the recorded model and reply: {sentence}")
+                _require(found == recorded, f"the evidence differs from the record: {sentence}")
                 out = participation[round - 1].excluded if round else ()
-                _require(_is_planned(case, prepared, out), f"not the planned task: {sentence}")
-            if not case.has_committed_states():  # the record does not have what it sent
-                yield f"the server's word only: {sentence}"
+                _require(
+                    _is_planned(case, prepared, out), f"the evidence has the wrong task: {sentence}"
+                )
+            if not case.has_committed_states():  # the record lacks the state that the device sent
+                yield f"cannot be checked: {sentence}"
                 continue
             is_wrong = bool(verifier.verify(case, scale).reason)
-            _require(is_wrong, f"not confirmed, since the reply is right here: {sentence}")
+            _require(is_wrong, f"not confirmed, as the update recomputes correctly: {sentence}")
             yield f"confirmed: {sentence}"
-    for finding in written:  # of a round after the checkpoint with which the run has ended
+    for finding in written:  # from rounds after the checkpoint at which the run ended
         sentence = printable(finding.sentence)
         _require(finding.round >= len(participation), f"not in the record: {sentence}")
         yield f"after the last recorded round: {sentence}"
 
 
 def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
-    """Check that the evidence has the task and the mask that follow from the seed."""
+    """Return True if the evidence has the task and the mask that the seed determines."""
     stated, coding = case.assignment, prepared.experiment.coding
     plan = plan_round(prepared, ServerState(stated.round, stated.model), out=out)
     own = plan.assignment_for([case.device])
@@ -158,23 +158,23 @@ def _check_rounds(
     count: int,
     model: str,
 ) -> str:
-    """Repeat the run; all of it, since each model follows from the one before."""
+    """Replay the whole run, since each model depends on the previous one."""
     assert prepared.experiment.audit is not None
     if not prepared.experiment.audit.keep_replies:
         simulation = Simulation(prepared, participation=participation)
-        hint = "; unlike hosts and unknown attacks repeat only with [audit] keep_replies = true"
+        hint = "; different hardware or external attacks require [audit] keep_replies = true"
         for each in participation:
             _compare(simulation.run_round().audit, each, hint)
         session = simulation.session
-        text = "all models and accepted replies repeat bit for bit, with the experiment's attack"
+        text = "replaying the experiment reproduces all models and accepted updates bit for bit"
     else:
         session = Session(prepared)
         drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
-        text = "all models follow from the kept replies, bit for bit; "
+        text = "the stored updates reproduce all models bit for bit; "
         replies, wrong = _repeat_server(directory, prepared, session, participation, set(drawn))
-        text += f"{replies:,} replies of {len(drawn):,} rounds computed again: "
-        text += f"{wrong} wrong, all of devices that audits found" if wrong else "all right"
-    _require(model_sha256(session.state.model) == model, "the last round gives another model")
+        text += f"recomputed {replies:,} updates from {len(drawn):,} rounds: "
+        text += f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
+    _require(model_sha256(session.state.model) == model, "the replay ends with a different model")
     return f"rounds: {text}"
 
 
@@ -185,7 +185,7 @@ def _repeat_server(
     participation: Sequence[Participation],
     drawn: Collection[int],
 ) -> tuple[int, int]:
-    """Close all rounds with their kept replies; returns how many were audited, and were wrong."""
+    """Replay all rounds from stored updates; return the numbers of recomputed and wrong updates."""
     findings = [one for each in participation if each.audit for one in each.audit.findings]
     found = {one.device for one in findings if one.out or one.kind == "wrong"}
     assert session.auditor is not None
@@ -197,28 +197,33 @@ def _repeat_server(
         opened.reject_as(each)
         opened.samples = each.samples
         for device, sent in read_replies(directory, round).items():
-            with suppress(MessageError):  # it was rejected; or was changed, as its digest will show
+            with suppress(
+                MessageError
+            ):  # rejected in the run, or modified (the digest will differ)
                 opened.replies.accept(device, sent.values, sent.indices + sent.before + sent.after)
         assert isinstance(opened.replies, AuditedReplies)
         reasons = kept.verify(opened.replies, is_drawn=round in drawn)
         audit = session.close_round(opened, audited=()).audit
-        _compare(audit, each, "; a file was changed, or this host is unlike the server")
+        _compare(
+            audit, each, "; a file was modified, or this host rounds differently from the server"
+        )
         for device, reason in reasons.items():
-            missed = f"audits have missed device {device} in round {round}: {reason}"
+            missed = f"audits missed device {device} in round {round}: {reason}"
             _require(not reason or device in found, missed)
             replies, wrong = replies + 1, wrong + bool(reason)
     return replies, wrong
 
 
 def _compare(audit: RoundAudit | None, recorded: Participation, hint: str) -> None:
-    """Check the digests of a repeated round."""
+    """Compare the digests of a replayed round with the record."""
     assert audit is not None
     assert recorded.audit is not None
     (model, replies), where = audit.digests(), f"round {audit.plan.round}"
-    _require(model == recorded.audit.model_sha256, f"{where}: not the recorded model{hint}")
+    is_same = model == recorded.audit.model_sha256
+    _require(is_same, f"{where}: the model differs from the record{hint}")
     for device in sorted(recorded.accepted(len(replies))):
         is_same = replies[device] == recorded.audit.replies_sha256[device]
-        _require(is_same, f"{where}: not the recorded reply of device {device}{hint}")
+        _require(is_same, f"{where}: the update of device {device} differs from the record{hint}")
 
 
 def _require(holds: bool, failure: str) -> None:

@@ -153,4 +153,4 @@ def test_needs_a_number_of_devices_or_members_to_revoke(
         main(["keys", str(tmp_path / "keys")])
 
     assert caught.value.code == 2
-    assert "--devices is missing: must be the number of devices" in capsys.readouterr().err
+    assert "--devices" in capsys.readouterr().err

@@ -141,7 +141,7 @@ def test_a_device_with_an_unknown_state_recovers(
     summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, 5)
 
     (record,) = tmp_path.rglob("rounds.jsonl")
-    assert list(verify(record.parent, rounds=6))[-1].endswith("all right")
+    assert list(verify(record.parent, rounds=6))[-1].endswith("all correct")
     assert (summary["faults"]["rejected"], summary["lost_states"]["2"]) == (1, 1)
     assert not caught(summary)
 

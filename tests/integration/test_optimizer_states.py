@@ -84,7 +84,7 @@ def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> No
 
     done = run_comlad("run", file, "--out", out, "--per-process", 4, "--resume")
 
-    assert "without the devices' state" not in done.stderr
+    assert "without the devices'" not in done.stderr
     assert summary_in(out)["model_sha256"] == undisturbed(tables, tmp_path)
 
 

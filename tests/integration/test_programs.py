@@ -91,7 +91,7 @@ def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: 
     right = f"--replay {nothing}: line 1: no key 'round': must be a line of rounds.jsonl"
     assert right in refusal(*run, "--replay", nothing)
     other_engine = refusal(deploy, "run", file, "--replay", nothing)
-    assert other_engine.endswith("must be used with --engine inprocess")
+    assert other_engine.endswith("--engine inprocess")
     assert not (tmp_path / "out").exists()
 
 

@@ -114,7 +114,7 @@ def test_the_honest_devices_of_a_local_run_report(
     assert {device for device, of in summary["claimed"].items() if "held_out" in of} == {"0", "2"}
     assert again["model_sha256"] == summary["model_sha256"]
     assert refused.value.code == 2
-    reason = "--report: must be with --data, and without --engine inprocess"
+    reason = "--report requires --data and --engine processes"
     assert reason in capsys.readouterr().err
 
 

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import tomli_w
 from document_text import code_blocks
+from expected_errors import raises
 from samples import small, tables
 from study_samples import thread
 
@@ -97,7 +98,7 @@ class TestRun:
 
         assert (result.model == -6).all()
         assert result.summary["experiment"]["aggregator"]["kind"].endswith("test_api.Constant")
-        with pytest.raises(ConfigError, match="must be in a file for other processes"):
+        with raises("conflict", "aggregator"):
             comlad.run(tables(aggregator=Constant(2.0)), engine="processes")
 
     def test_merges_a_dict_without_a_kind(self) -> None:
@@ -113,7 +114,7 @@ class TestRun:
                 object.__setattr__(self, "factor", factor)
 
         comlad.run(tables(), {"aggregator": Scaled()})
-        with pytest.raises(ConfigError, match=r"Scaled.factor = 2.0: would be lost"):
+        with raises("invalid-value", "aggregator.factor"):
             comlad.run(tables(), {"aggregator": Scaled(2.0)})
 
     def test_says_how_the_data_is_split(self, caplog: pytest.LogCaptureFixture) -> None:
@@ -152,7 +153,7 @@ class TestRun:
         comlad.run(MOMENTUM, {"rounds": 7}, out="a", resume=True)
 
         for rounds in (3, 5):
-            assert f"{rounds} rounds without the devices' state of [estimator] mom" in caplog.text
+            assert f"{rounds} rounds without the devices' [estimator] momentum" in caplog.text
         assert "3 of the devices lost" in repr(result)
 
     def test_raises_if_it_diverges(self) -> None:
@@ -163,7 +164,7 @@ class TestRun:
         result = comlad.run(tables("evaluation.every=2"))
 
         assert np.array_equal(result.figure("loss").axes[0].lines[0].get_xdata(), [2, 3])
-        with pytest.raises(ConfigError, match="must have classes"):
+        with raises("conflict"):
             result.class_histogram()
 
 
@@ -268,7 +269,7 @@ class TestStudy:
 
     @pytest.mark.parametrize("keys", [{"table": {"value": "los"}}, {"curves": ["los"]}])
     def test_tells_a_misspelt_value_before_any_run(self, keys: dict[str, Any]) -> None:
-        with pytest.raises(ConfigError, match="'los': must be one of loss"):
+        with raises("unknown-name"):
             comlad.study({"experiment": tables(), **keys})
 
         assert not Path("out").exists()
@@ -316,7 +317,7 @@ def test_counts_the_classes_of_each_device() -> None:
     prepared = small("devices.byzantine=[4]", problem=DIGITS, coding={"tasks": "fixed"})
     train: Any = prepared.data.train
 
-    found = count_classes(prepared)
+    found = count_classes(prepared.experiment, prepared.data)
 
     assert found is not None
     subsets = np.split(train["labels"], train["sizes"].cumsum()[:-1])
@@ -328,7 +329,9 @@ def test_counts_the_classes_of_each_device() -> None:
 def test_counts_classes_by_their_names(kind: str, tmp_path: Path) -> None:
     np.savez(tmp_path / "data.npz", features=np.eye(40), labels=[1] * 30 + [2] * 10)
 
-    found = count_classes(small(problem={"kind": kind, "data": str(tmp_path / "data.npz")}))
+    prepared = small(problem={"kind": kind, "data": str(tmp_path / "data.npz")})
+
+    found = count_classes(prepared.experiment, prepared.data)
 
     assert found is not None
     counts = dict(zip(found.classes, found.counts.sum(axis=0), strict=True))

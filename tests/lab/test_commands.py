@@ -1,5 +1,13 @@
 import subprocess
 import sys
+from pkgutil import resolve_name
+from unittest.mock import create_autospec
+
+import pytest
+
+from comlad_lab.cli import main
+from comlad_lab.commands import COMMANDS
+from comlad_lab.commands._command import Command
 
 SCRIPT = """
 import sys
@@ -24,3 +32,17 @@ def test_shows_help_without_importing_large_packages() -> None:
         *("asyncio", "cryptography", "grpc", "matplotlib", "numpy", "psutil", "rich"),
         *("comlad_device", "comlad_server"),
     }
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
+def test_options_match_the_parameters_of_the_function(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    function = create_autospec(resolve_name(command.function), return_value=None)
+    monkeypatch.setattr(command.function.replace(":", "."), function)
+    required = {"compose": "--devices 2", "split": "x --devices 2", "predict": "x y"}
+    required |= {"demo": "", "kubernetes": ""}
+
+    main([command.name, *required.get(command.name, "x").split()])
+
+    function.assert_called_once()

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from comlad_lab.listing import REGISTRIES, parameter_meanings, parts_page
+from comlad_lab.listing import REGISTRIES, algorithms_page, parameter_meanings
 
 ROOT = Path(__file__).parents[2]
 PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
@@ -22,7 +22,7 @@ class TestEveryPart:
 
 
 def test_page_has_a_section_for_every_part() -> None:
-    page = parts_page()
+    page = algorithms_page()
 
     for registry in REGISTRIES.values():
         for kind in registry.builtin:
@@ -31,4 +31,4 @@ def test_page_has_a_section_for_every_part() -> None:
 
 def test_page_is_the_one_in_docs() -> None:
     """After a change of a docstring: comlad list --markdown > docs/algorithms.md."""
-    assert (ROOT / "docs" / "algorithms.md").read_text("utf-8") == parts_page()
+    assert (ROOT / "docs" / "algorithms.md").read_text("utf-8") == algorithms_page()

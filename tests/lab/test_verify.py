@@ -5,12 +5,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_errors import raises
 from parity import run_simulated
 from samples import fresh_rng, small
 
 from comlad.audit import Verdict, Verifier
 from comlad.engine import DeviceState, device_messages
-from comlad.errors import ComladError, ConfigError
+from comlad.errors import ComladError
 from comlad_lab.cli import main
 from comlad_lab.verify import VerificationError, verify
 
@@ -48,7 +49,7 @@ def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> 
         patch.setattr(Verifier, "verify", accuse)
         run(tmp_path, "compressor.index=seeded", estimator={"kind": kind})
 
-    with pytest.raises(VerificationError, match="the reply is right here: device 2"):
+    with pytest.raises(VerificationError, match="not confirmed.*device 2"):
         list(verify(tmp_path))
 
 
@@ -83,17 +84,17 @@ def test_names_a_device_that_audits_missed(
     with pytest.raises(SystemExit, match="1"):
         main(["verify", str(tmp_path), "--rounds", "1"])
 
-    assert "audits have missed device 1" in capsys.readouterr().err
+    assert "missed device 1" in capsys.readouterr().err
     assert not (tmp_path / "audits/0-1").exists()
 
 
 @pytest.mark.parametrize(
     ("name", "changes", "error"),
     [
-        ("summary.json", {"loss": {"final": 0.0}}, "does not agree"),
-        ("summary.json", {"rounds": 2}, "does not agree"),
-        ("audits/0-1/finding.json", {"subsets": [0, 0]}, "not the planned task"),
-        ("audits/0-1/finding.json", {"mask_key": "00" * 16}, "not the planned task"),
+        ("summary.json", {"loss": {"final": 0.0}}, "summary.json"),
+        ("summary.json", {"rounds": 2}, "summary.json"),
+        ("audits/0-1/finding.json", {"subsets": [0, 0]}, "wrong task"),
+        ("audits/0-1/finding.json", {"mask_key": "00" * 16}, "wrong task"),
     ],
 )
 def test_finds_a_changed_value(tmp_path: Path, name: str, changes: Any, error: str) -> None:
@@ -131,7 +132,7 @@ def test_tells_a_false_state_from_a_rounded_one(
     run(tmp_path, *settings, estimator={"kind": "byz-dm21"})
 
     if factor > 0:
-        assert "15 replies of 3 rounds computed again: all right" in list(verify(tmp_path, 3))[-1]
+        assert "15 updates from 3 rounds: all correct" in list(verify(tmp_path, 3))[-1]
     else:
         with pytest.raises(VerificationError, match=r"device 2 in round 1: .* state was false"):
             list(verify(tmp_path, 3))
@@ -150,13 +151,13 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
         coding=None,
     )
 
-    assert "13 replies of 3 rounds computed again: 1 wrong" in list(verify(tmp_path, 3))[-1]
+    assert "13 updates from 3 rounds: 1 wrong" in list(verify(tmp_path, 3))[-1]
 
 
 def test_refuses_a_run_without_audits(tmp_path: Path) -> None:
     run_simulated(small(), tmp_path)
 
-    with pytest.raises(ConfigError, match=r"must be a run with \[audit\]"):
+    with raises("missing", "audit"):
         list(verify(tmp_path))
 
 

@@ -1,4 +1,4 @@
-"""Experiments and studies from Python; import these names from `comlad`."""
+"""The Python API for experiments and studies. Import these names from `comlad`."""
 
 from comlad_lab.api._calls import run, study
 from comlad_lab.api._finished import FinishedRun, FinishedStudy

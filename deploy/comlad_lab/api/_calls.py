@@ -23,6 +23,7 @@ from comlad.runs import check_steps, metrics_from_json
 from comlad_lab.api._finished import FinishedRun, FinishedStudy
 from comlad_lab.api._plain_tables import assignments, plain
 from comlad_lab.commands import require_packages
+from comlad_lab.histogram import count_classes
 from comlad_lab.progress import progress as shown_progress
 from comlad_lab.run import CheckpointOptions, Engine, run_prepared
 from comlad_server.checkpoints import with_checkpoint_scales
@@ -32,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def _short_errors() -> Iterator[None]:
-    """Raise a ConfigError without the chain of those that gave its context, which fills pages."""
+    """Re-raise a ConfigError without its long chain of context errors."""
     try:
         yield
     except ConfigError as error:
@@ -57,32 +58,36 @@ def run(
     progress: bool = True,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
 ) -> FinishedRun:
-    """Run an experiment, to the same model as `comlad run`.
+    """Run an experiment. The model is identical to the one that `comlad run` produces.
 
     Args:
-        experiment: Its file, or its tables as a dict. A part may be an object, such as `Krum()`.
-        changes: New values by key, as with --set: `{"step.learning_rate": 0.1}`.
-        engine: "inprocess", or "processes": a server and devices over gRPC.
-        data: The devices' own data, such as "hospital-{device}.csv".
-        out: The directory for result files and checkpoints; None: no file is kept.
-        start_from: The directory of a run, or a .npy file, with the initial model.
-        resume: Whether to continue the run in `out` from its last checkpoint.
+        experiment: A file, or its tables as a dict. Components may be objects, such as `Krum()`.
+        changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
+        engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
+        data: The devices' local data, such as "hospital-{device}.csv".
+        out: The directory for results and checkpoints. By default, no files are kept.
+        start_from: A run directory or a .npy file with the initial model.
+        resume: Continue the run in `out` from its last checkpoint.
         overwrite: Replace the results in `out` instead of raising an error.
-        progress: Whether to show a progress bar in a notebook or terminal.
-        on_round: Called after each evaluation with the number of rounds and the metrics. An
-            exception from it ends the run, and is passed on. With "inprocess" only.
+        progress: Show a progress bar in a notebook or terminal.
+        on_round: Called after each evaluation with the number of rounds and the metrics. If it
+            raises, the run ends and the exception propagates. Requires the in-process engine.
 
     Raises:
         ConfigError: The experiment or an argument is invalid.
         RoundError: The run diverged, a round had too few replies, or no round made a step.
-        ComladError: A process failed, also for the first two of these reasons.
+        ComladError: A process failed. With "processes", this includes divergence and too few replies.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
-    require(out is not None or not resume, "out", out, "must be the directory of the run to resume")
+    if resume and out is None:
+        raise ConfigError(
+            "resume=True requires out, the run's directory", key="out", code="missing"
+        )
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
     is_local = engine == "inprocess"
-    require(is_local or not on_round, "engine", engine, 'must be "inprocess" with on_round')
+    if on_round and not is_local:
+        raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
     changed = assignments(changes, is_local)
     if isinstance(experiment, Mapping):
         tables = changed_tables(plain(experiment, is_local), changed, Path.cwd())
@@ -117,7 +122,8 @@ def run(
             checkpoint_options=checkpoints,
             overwrite=overwrite,
         )
-        finished = FinishedRun(directory, prepared)
+        classes = count_classes(prepared.experiment, prepared.all_data)
+        finished = FinishedRun(directory, prepared.describe_data(), classes)
     check_steps(finished.summary)
     for warning in finished.summary.get("warnings", ()):
         logger.warning("%s", warning)
@@ -137,21 +143,20 @@ def study(
     pdf: bool = False,
     progress: bool = True,
 ) -> FinishedStudy:
-    """Run what is missing of a study and write its files, as `comlad study` does.
+    """Compute the missing runs of a study and write its report, like `comlad study`.
 
     Args:
-        study: Its file, the name of one that comes with comlad, or its tables as a dict.
-        changes: New values of the experiment by key, as with --set: `{"rounds": 50}`.
-        seeds: The number of seeds (default: the study's).
-        out: The directory of the results, where finished runs are found again (default: out/ and
-            the study's name).
-        jobs: Runs at a time, each in a process (default: as many as there are cores).
-        on: "dask://HOST:PORT", a cluster that computes the runs.
-        pdf: Whether to write the figures as PDF, too.
-        progress: Whether to show the progress.
+        study: A file, the name of a built-in study, or its tables as a dict.
+        changes: Overrides of the experiment by key, as with --set: `{"rounds": 50}`.
+        seeds: The number of seeds (default: as in the study).
+        out: The output directory; finished runs in it are reused (default: out/NAME).
+        jobs: The number of runs to compute in parallel (default: one per core).
+        on: The address of a Dask cluster that computes the runs, as "dask://HOST:PORT".
+        pdf: Also write the figures as PDF.
+        progress: Show a progress bar.
 
     Raises:
-        ConfigError: The study or an argument is invalid, or the extra `lab` is not installed.
+        ConfigError: The study or an argument is invalid, or the `lab` extra is not installed.
         RoundError: Every run failed.
     """
     require_packages("matplotlib", "rich", "scipy")

@@ -1,4 +1,4 @@
-"""The results of `comlad.run` and `comlad.study`, which show themselves in a notebook."""
+"""The return values of `comlad.run` and `comlad.study`; both render in notebooks."""
 
 from base64 import b64encode
 from functools import cached_property
@@ -11,11 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import unknown
-from comlad.experiment import Prepared
 from comlad.results import data_frame
 from comlad.runs import RunReader
 from comlad_lab.commands import require_packages
-from comlad_lab.histogram import count_classes, draw_histograms
+from comlad_lab.histogram import ClassCounts, draw_histograms
 from comlad_lab.text import describe_summary
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
@@ -29,16 +28,15 @@ class FinishedRun:
     """The results of `comlad.run`, in memory.
 
     Attributes:
-        metrics: Of the final model by name, such as "loss" and "accuracy"; NaN if not finite.
+        metrics: The final metrics by name, such as "loss" and "accuracy"; NaN if not finite.
         model: The final model, shape (Q,); float64, or float32 for a neural network.
         summary: The contents of summary.json.
     """
 
-    def __init__(self, directory: Path, prepared: Prepared) -> None:
+    def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
         reader = RunReader(directory)
         self._rows = [reader.totals.row(record) for record in reader.read()]
-        self._classes = count_classes(prepared)
-        self._data = prepared.describe_data()
+        self._data, self._classes = data, classes
         self.metrics: dict[str, float] = {
             name: np.nan if value is None else value
             for name, value in reader.totals.metrics.items()
@@ -48,11 +46,11 @@ class FinishedRun:
 
     @cached_property
     def rounds(self) -> "DataFrame":
-        """A row for each round, with the columns of `comlad.results.load`; needs pandas."""
+        """One row per round, with the columns of `comlad.results.load`. Requires pandas."""
         return data_frame(self._rows)
 
     def figure(self, *metrics: str) -> "StyledFigure":
-        """Draw metrics over the rounds (default: all); raises ConfigError for unknown ones."""
+        """Plot the given metrics (default: all) over the rounds."""
         require_packages("matplotlib")
         from comlad_lab.figures import COLORS, drawing
 
@@ -68,7 +66,7 @@ class FinishedRun:
         return figure
 
     def class_histogram(self) -> "StyledFigure":
-        """Draw each device's samples by class; raises ConfigError if the data has no classes."""
+        """Plot the class distribution of each device. The data must have class labels."""
         require_packages("matplotlib")
         return draw_histograms(None, {"": self._classes})
 
@@ -76,36 +74,35 @@ class FinishedRun:
         return (f"data: {self._data}\n" if self._data else "") + describe_summary(self.summary)
 
     def _repr_html_(self) -> str:
-        is_drawn = self.metrics and find_spec("matplotlib")
-        return f"<pre>{escape(repr(self))}</pre>{_image(self.figure()) if is_drawn else ''}"
+        html = f"<pre>{escape(repr(self))}</pre>"
+        if self.metrics and find_spec("matplotlib"):
+            png = b64encode(self.figure()._repr_png_()).decode()
+            html += f'<img alt="metrics over rounds" src="data:image/png;base64,{png}">'
+        return html
 
 
 class FinishedStudy:
-    """The results of `comlad.study`.
-
-    Attributes:
-        directory: Where its page, tables and figures are.
-    """
+    """The results of `comlad.study`; `directory` contains its report, tables and figures."""
 
     def __init__(self, directory: Path, report: "Report") -> None:
         self.directory, self._report = directory, report
 
     @cached_property
     def runs(self) -> "DataFrame":
-        """A row for each run, as in results.csv; needs pandas."""
+        """One row per run, as in results.csv. Requires pandas."""
         return data_frame(self._report.run_rows())
 
     @cached_property
     def table(self) -> "DataFrame":
-        """A row for each cell of the tables, with mean and errors, as in table.csv."""
+        """One row per table cell with its mean and errors, as in table.csv. Requires pandas."""
         return data_frame(self._report.cell_rows())
 
     def latex(self) -> str:
-        """The tables for a paper, as in table.tex; they need the package booktabs."""
+        """The tables in LaTeX, as in table.tex. They require the booktabs package."""
         return self._report.latex()
 
     def figure(self, name: str = "curves") -> "StyledFigure":
-        """Draw a figure, named like its file; raises ConfigError if the study has no such."""
+        """Draw one of the study's figures, given its file name without the extension."""
         figures = {Path(file).stem: draw for file, draw in self._report.figures().items()}
         if name not in figures:
             raise unknown("figure", name, figures)
@@ -117,8 +114,3 @@ class FinishedStudy:
     def _repr_markdown_(self) -> str:
         lines = self._report.page(level=4).split("\n\n")
         return "\n\n".join(line for line in lines if not line.startswith("!["))
-
-
-def _image(figure: "StyledFigure") -> str:
-    data = b64encode(figure._repr_png_()).decode()
-    return f'<img alt="metrics over rounds" src="data:image/png;base64,{data}">'

@@ -1,4 +1,4 @@
-"""Convert Python values to the tables and --set options that the commands read."""
+"""Convert Python values to experiment tables and --set assignments."""
 
 import json
 import os
@@ -10,20 +10,18 @@ from typing import Any
 import numpy as np
 
 from comlad.aggregation import Aggregation
-from comlad.config import invalid, require
+from comlad.config import invalid
+from comlad.errors import ConfigError
 from comlad_lab.listing import REGISTRIES
 
 
 def plain(value: Any, is_local: bool, key: str = "") -> Any:
-    """The value as a TOML file would have it; keys whose value is None are left out.
+    """Convert a value to its TOML equivalent, dropping keys whose value is None.
 
     Args:
-        value: Nested dicts and lists of numbers, strings, paths, and parts such as `Krum()`.
-        is_local: Whether all runs are in this process, so that a part may be of any class.
-        key: The value's key, which tells the family of a part.
-
-    Raises:
-        ConfigError: A value is of another type.
+        value: Nested dicts and lists of numbers, strings, paths, and components such as `Krum()`.
+        is_local: True if all runs happen in this process, so a component may be of any class.
+        key: The value's key, which determines the family of a component.
     """
     if isinstance(value, Aggregation):
         return plain(value.rule, is_local, key) | plain({"before": value.before}, is_local)
@@ -35,18 +33,19 @@ def plain(value: Any, is_local: bool, key: str = "") -> Any:
         return str(Path(value).absolute())
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
-    return value if isinstance(value, str | int | float) else _part_table(value, is_local, key)
+    return value if isinstance(value, str | int | float) else _component_table(value, is_local, key)
 
 
 def assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]:
-    """Changes such as {"step.learning_rate": 0.1} as the strings of --set.
+    """Convert overrides such as {"step.learning_rate": 0.1} to --set assignments.
 
-    As on an axis of a study, a dict without a `kind` changes only the keys that it has.
+    As in a study axis, a dict without a `kind` changes only the keys that it contains.
     """
     found: list[str] = []
     for key, value in (changes or {}).items():
-        requirement = "must be a value; to remove a key, leave it out of the experiment"
-        require(value is not None, key, value, requirement)
+        if value is None:
+            message = f"{key} cannot be set to None; to unset it, remove it from the experiment"
+            raise ConfigError(message, key=key)
         if isinstance(value, Mapping) and not value.keys() & {"kind", "command"}:
             found += assignments({f"{key}.{k}": v for k, v in value.items()}, is_local)
         else:
@@ -54,29 +53,33 @@ def assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]:
     return found
 
 
-def _part_table(part: Any, is_local: bool, key: str) -> Any:
+def _component_table(component: Any, is_local: bool, key: str) -> Any:
     name = key.rpartition(".")[2]
     registry = REGISTRIES.get("preaggregators" if name == "before" else f"{name}s")
     if registry is None:
-        requirement = 'must be a number, string, list or dict; a function is "./FILE.py:NAME"'
-        raise invalid(key, part, requirement)
-    if isinstance(part, type) or not is_dataclass(part):
-        raise invalid(key, part, "must be a dict, or an instance of a dataclass")
-    registry.admit(part)
-    table = plain(registry.write(part), is_local)
-    requirement = 'must be in a file for other processes: {"kind": "./FILE.py:CLASS"}'
-    require(is_local or table["kind"] not in registry.admitted, key, part, requirement)
-    # The run builds its own object from the table.
-    for name, value in getattr(part, "__dict__", {}).items():
-        if name not in table and isinstance(value, int | float | str | np.generic):
-            is_kept = repr(getattr(registry.read(table), name, None)) == repr(value)
-            requirement = f"would be lost; must be a field of the dataclass, `{name}: TYPE`"
-            require(is_kept, f"{type(part).__name__}.{name}", value, requirement)
+        requirement = "must be a number, string, list or dict"
+        raise invalid(
+            key, component, requirement, 'pass a function as "./FILE.py:NAME"', code="wrong-type"
+        )
+    if isinstance(component, type) or not is_dataclass(component):
+        raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
+    registry.admit(component)
+    table, class_name = plain(registry.write(component), is_local), type(component).__name__
+    if not is_local and table["kind"] in registry.admitted:
+        fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
+        message = f"{key}: other processes cannot import {class_name}; {fix}"
+        raise ConfigError(message, key=key, code="conflict")
+    # The run rebuilds the component from the table, which contains only the dataclass fields.
+    for name, value in getattr(component, "__dict__", {}).items():
+        is_setting = name not in table and isinstance(value, int | float | str | np.generic)
+        if is_setting and repr(getattr(registry.read(table), name, None)) != repr(value):
+            message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
+            raise ConfigError(message, key=f"{key}.{name}")
     return table
 
 
 def _inline(value: Any) -> str:
-    """A value as TOML in one line, which tomli_w does not write for tables."""
+    """Format a value as single-line TOML; tomli_w cannot write inline tables."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{_inline(k)} = {_inline(v)}" for k, v in value.items()) + "}"
     if isinstance(value, list):

@@ -215,7 +215,8 @@ def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
         if title not in panels and results.runs[tuple(variant.labels.values())][0].has_begun:
             tables, data = study.run_of(variant, study.seeds[0])
             job = Job("", title, tables, study.directory, study.engine, data=data)
-            panels[title] = count_classes(job.prepare())
+            prepared = job.prepare()
+            panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels
 
 

@@ -1,4 +1,4 @@
-"""`comlad page`, and the browser of `comlad run --open`."""
+"""`comlad page`: serve the dashboard, and open it in a browser."""
 
 import os
 import sys
@@ -10,32 +10,23 @@ from threading import Thread
 from comlad.errors import ConfigError
 from comlad_server.dashboard import Dashboard
 
-__all__ = ["free_page", "open_browser", "show_runs"]
+__all__ = ["local_dashboard", "open_browser", "show_runs"]
 
 
 def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
-    """Serve a page with the runs below a directory until the process is interrupted.
-
-    Args:
-        directory: Of the runs; they may be in progress.
-        listen: HOST:PORT (default: as `free_page`).
-        in_browser: Whether to open it in a browser.
-
-    Raises:
-        ConfigError: There is no such directory, or the address cannot be listened on.
-    """
+    """Serve the dashboard for all runs under a directory until the process is interrupted."""
     if not directory.is_dir():
-        raise ConfigError(f"{directory}: must be the directory of a run, or of several")
-    page = free_page() if listen is None else Dashboard(listen)
+        raise ConfigError(f"{directory} is not a directory", code="unreadable")
+    page = local_dashboard() if listen is None else Dashboard(listen)
     with suppress(KeyboardInterrupt), page.served(None, directory):
-        print(f"page: {page.url} until Ctrl-C", flush=True)
+        print(f"dashboard: {page.url} (press Ctrl-C to stop)", flush=True)
         if in_browser:
             open_browser(page.url)
         page.wait()
 
 
-def free_page() -> Dashboard:
-    """A page at port 8080 of this machine, or at a free one if that is in use."""
+def local_dashboard() -> Dashboard:
+    """A dashboard on localhost port 8080, or on a free port if 8080 is in use."""
     try:
         return Dashboard("127.0.0.1:8080")
     except ConfigError:
@@ -43,7 +34,7 @@ def free_page() -> Dashboard:
 
 
 def open_browser(url: str) -> None:
-    """Open a URL, unless the only browsers are those that would take over the terminal."""
+    """Open a URL, unless only text browsers are available; they would take over the terminal."""
     names = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
     if sys.platform == "darwin" or any(os.environ.get(name) for name in names):
         Thread(target=_open, args=(url,), daemon=True).start()

@@ -11,9 +11,9 @@ from urllib.request import urlopen
 
 import pytest
 from cluster import PATIENCE_S, SMALL, comlad, run_comlad, write_experiment_file
+from expected_errors import raises
 
-from comlad.errors import ConfigError
-from comlad_lab.view.browser import free_page, show_runs
+from comlad_lab.view.browser import local_dashboard, show_runs
 
 # Reads what a page reads, and keeps the last view.
 BROWSER = """
@@ -43,7 +43,7 @@ def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> N
     view = json.loads(browser.with_suffix(".json").read_text())
     assert done.returncode == 0, done.stderr
     assert (view["id"], view["status"]["state"]) == ("out", "finished")
-    assert "page: http://127.0.0.1:" in done.stdout
+    assert "dashboard: http://127.0.0.1:" in done.stdout
     assert done.stdout.endswith(f"  dashboard {out}/page.html\n")
 
 
@@ -65,7 +65,7 @@ def test_shows_a_directory_until_it_is_interrupted(tmp_path: Path) -> None:
 
 
 def test_refuses_what_is_no_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="must be the directory of a run, or of several"):
+    with raises("unreadable"):
         show_runs(tmp_path / "none", None, in_browser=False)
 
 
@@ -78,7 +78,7 @@ def test_takes_another_port_if_8080_is_in_use() -> None:
             pass
         else:
             taken.listen()
-        page = free_page()
+        page = local_dashboard()
         page.end()
 
     assert page.url != "http://127.0.0.1:8080/"

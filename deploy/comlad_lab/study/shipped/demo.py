@@ -1,4 +1,4 @@
-"""`comlad demo`: the study demo.toml, with a sentence around it, and a page."""
+"""`comlad demo`: run demo.toml with a short introduction and the dashboard."""
 
 from pathlib import Path
 from textwrap import fill
@@ -6,31 +6,27 @@ from textwrap import fill
 from comlad.config import require
 from comlad_lab.study import Changes, Runner, RunOptions, finish_study
 from comlad_lab.study.shipped import study_file
-from comlad_lab.view.browser import free_page
+from comlad_lab.view.browser import local_dashboard
 from comlad_server.dashboard import write_page
 
 __all__ = ["demo"]
 
 
-def demo(out: Path, rounds: int, seed: int, as_json: bool, has_page: bool) -> None:
-    """Run every method, and write and print the results.
-
-    Raises:
-        ConfigError: An option is out of range, or `out` cannot be written.
-    """
+def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
+    """Run every method, then write and print the results."""
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be at least 1")
     study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True)
     if not as_json:
-        text = f"{' '.join(study.text.split())} {rounds} rounds for each method, seed {seed}."
+        text = f"{' '.join(study.text.split())} {rounds} rounds per method, seed {seed}."
         print(f"{fill(text, 80)}\n", flush=True)
-    if as_json or not has_page:
+    if as_json or not dashboard:
         finish_study(study, options, out, as_json, "comlad demo")
         return
-    page = free_page()
+    page = local_dashboard()
     with page.served(None, out):
-        print(f"Watch the runs on {page.url}\n", flush=True)
+        print(f"Watch the runs at {page.url}\n", flush=True)
         finish_study(study, options, out, as_json, "comlad demo")
     if runs := Runner(study, out, options).kept_runs():
         *others, best = runs
-        print(f"the page stays in {write_page(best, *others, out=out)}")
+        print(f"dashboard saved as {write_page(best, *others, out=out)}")

@@ -19,9 +19,9 @@ def test_compares_four_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
     text = capsys.readouterr().out
     assert "Three devices are Byzantine" in text
-    assert "3 rounds for each method, seed 0." in " ".join(text.split())
-    assert f"results in {tmp_path}\nthe page stays in {tmp_path}/page.html\n" in text
-    assert "Watch the runs on http://127.0.0.1:" in text
+    assert "3 rounds per method, seed 0." in " ".join(text.split())
+    assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/page.html\n" in text
+    assert "Watch the runs at http://127.0.0.1:" in text
     results = json.loads((tmp_path / "results.json").read_text("utf-8"))
     assert [run["labels"]["method"] for run in results["runs"]] == METHODS
     for run in results["runs"]:
@@ -38,7 +38,7 @@ def test_refuses_options_before_anything_starts(
     tmp_path: Path, rounds: int, seed: int, key: str
 ) -> None:
     with raises("invalid-value", key):
-        demo(tmp_path / "out", rounds, seed, as_json=False, has_page=False)
+        demo(tmp_path / "out", rounds, seed, as_json=False, dashboard=False)
 
     assert not (tmp_path / "out").exists()
 
@@ -69,4 +69,4 @@ def test_refuses_a_directory_it_cannot_write_to(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("a file")
 
     with raises("unwritable", "--out"):
-        demo(tmp_path / "out", 300, 0, as_json=False, has_page=False)
+        demo(tmp_path / "out", 300, 0, as_json=False, dashboard=False)
