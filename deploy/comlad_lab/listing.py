@@ -204,8 +204,9 @@ def _kappa_table(registry: Registry[Any]) -> str:
                 rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
     table = Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows)
     return (
-        "An aggregator A is (f, κ)-robust if ‖A − mean‖² ≤ κ · (mean of ‖vector − mean‖²) for every "
-        f"subset of n − f vectors (LAD, Definition 1). The proven values of κ are:\n\n{table.to_markdown()}\n"
+        "An aggregator A is (f, κ)-robust if ‖A − mean‖² ≤ κ · (mean of ‖vector − mean‖²) for "
+        "every subset of n − f vectors (LAD, Definition 1). The proven values of κ are:\n\n"
+        f"{table.to_markdown()}\n"
     )
 
 
@@ -222,9 +223,10 @@ def _error_table(registry: Registry[Any]) -> str:
             rows.append([kind, *("–" if x is None else f"{x:.4g}" for x in numbers)])
     return (
         "An unbiased compressor satisfies E‖C(g) − g‖² ≤ δ‖g‖², and a contractive one satisfies "
-        f"E‖C(g) − g‖² ≤ (1 − α)‖g‖². The table shows δ, α and the bits per vector for Q = {dimension}, "
-        "with `keep = 30`, `levels = 4` and otherwise default parameters. Indices are counted at "
-        f"their entropy.\n\n{Table(['compressor', 'δ', 'α', 'bits'], rows).to_markdown()}\n"
+        "E‖C(g) − g‖² ≤ (1 − α)‖g‖². The table shows δ, α and the bits per vector for "
+        f"Q = {dimension}, with `keep = 30`, `levels = 4` and otherwise default parameters. "
+        "Indices are counted at their entropy."
+        f"\n\n{Table(['compressor', 'δ', 'α', 'bits'], rows).to_markdown()}\n"
     )
 
 

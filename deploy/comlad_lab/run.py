@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -117,17 +118,14 @@ def run_file(
         with error_context("--replay"):
             attended = participation_in(replay, experiment.devices.count, experiment.rounds)
         undecoded = undecoded_in(replay, experiment.rounds) if prepared.decoder else None
-    reporting = frozenset[int]()
-    if report:
-        if engine != "processes" or data is None:
-            message = "--report requires --data and --engine processes"
-            raise ConfigError(message, key="--report", code="conflict")
-        honest, _ = process_groups(experiment.devices, experiment.seed, per_process)
-        reporting = frozenset(device for ids in honest for device in ids)
+    if report and (engine != "processes" or data is None):
+        message = "--report requires --data and --engine processes"
+        raise ConfigError(message, key="--report", code="conflict")
     if data is not None and attended is not None:
         prepared = with_recorded_data(prepared, data, attended)
     elif data is not None:
-        prepared = with_device_data(prepared, data, reporting)
+        honest, _ = process_groups(experiment.devices, experiment.seed, per_process)
+        prepared = with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
     prepared.check_device_data()
     # A replay uses the weights that the devices stated in the recorded run.
     weight_warnings = prepared.check_weights() if attended is None else []

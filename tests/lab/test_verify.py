@@ -49,7 +49,7 @@ def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> 
         patch.setattr(Verifier, "verify", accuse)
         run(tmp_path, "compressor.index=seeded", estimator={"kind": kind})
 
-    with pytest.raises(VerificationError, match="not confirmed.*device 2"):
+    with pytest.raises(VerificationError, match=r"not confirmed.*device 2"):
         list(verify(tmp_path))
 
 

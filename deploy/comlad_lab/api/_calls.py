@@ -76,7 +76,7 @@ def run(
     Raises:
         ConfigError: The experiment or an argument is invalid.
         RoundError: The run diverged, a round had too few replies, or no round made a step.
-        ComladError: A process failed. With "processes", this includes divergence and too few replies.
+        ComladError: A process failed, including for any of the reasons above.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
     if resume and out is None:

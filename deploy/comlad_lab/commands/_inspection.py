@@ -61,7 +61,8 @@ TRACK = Command(
     "comlad_lab.view.track:track",
     "log runs to TensorBoard, MLflow or Weights & Biases",
     "Log the metrics, traffic, timing and settings of runs or whole studies to a tracker. "
-    "TensorBoard files are written to each run's directory; view them with tensorboard --logdir out.",
+    "TensorBoard files are written to each run's directory; view them with tensorboard "
+    "--logdir out.",
     [
         option("directories", "DIR", "output directory of a run or study", nargs="+", type=Path),
         option("--to", None, "tracker", dest="kind", choices=TRACKERS, default="tensorboard"),
