@@ -1,4 +1,4 @@
-"""Compressors C(·) of the devices' vectors, and the payloads that they write and read."""
+"""Compressors C(·) for the updates that devices send, and their wire formats."""
 
 from comlad.compression._chain import Chain, chain_compressors, chain_stages, keep_for_bits
 from comlad.compression._chunk_quantization import ChunkQuantization
@@ -8,7 +8,6 @@ from comlad.compression._natural import Natural
 from comlad.compression._payload import Buffer, Payload
 from comlad.compression._protocol import (
     Compressor,
-    DataIndependentSparsifier,
     Draws,
     HasErrorBounds,
     MaskScope,
@@ -27,6 +26,7 @@ from comlad.compression._random_sparsification import RandomSparsification
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
 from comlad.compression._round_robin import RoundRobin
 from comlad.compression._scaled_sign import ScaledSign
+from comlad.compression._sparsity import DataIndependentSparsifier
 from comlad.compression._stochastic_quantization import StochasticQuantization
 from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK

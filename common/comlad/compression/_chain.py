@@ -11,10 +11,9 @@ from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES
 from comlad.compression._identity import Identity
-from comlad.compression._payload import Buffer, Indices, Payload
+from comlad.compression._payload import Buffer, Indices, Message, Payload
 from comlad.compression._protocol import (
     Compressor,
-    DataIndependentSparsifier,
     Draws,
     HasErrorBounds,
     MaskScope,
@@ -22,15 +21,16 @@ from comlad.compression._protocol import (
     Sparsifier,
     SupportsMask,
     alpha_from_delta,
+    is_batched,
     mask_scope,
     preserved_structure,
 )
 from comlad.compression._rice import mean_index_bits
-from comlad.compression._sparsity import BaseSparsifier
+from comlad.compression._sparsity import BaseSparsifier, DataIndependentSparsifier, read_all_indices
 from comlad.config import error_context, invalid, require
 from comlad.errors import ConfigError
 
-# From the weakest to the strongest.
+# Weakest first.
 _PRESERVED: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
 
 
@@ -39,15 +39,15 @@ class Chain:
     """Keep some coordinates, then compress their values: C(g) = C₂(C₁(g)).
 
     If both stages are unbiased, so is the chain, with 1 + δ = (1 + δ₁)(1 + δ₂), where δ₂ is
-    that for vectors of the kept values: with y = C₁(g),
+    evaluated for the number of kept values. With y = C₁(g),
     E‖C₂(y) − g‖² = E‖C₂(y) − y‖² + E‖y − g‖² ≤ δ₂(1 + δ₁)‖g‖² + δ₁‖g‖².
     If stage 1 does not scale the kept values, α = α₁α₂, since y and C₂(y) are then
     orthogonal to y − g.
 
     Args:
-        first: The sparsifier. It rounds the kept values to its float type before stage 2
-            compresses them; "float64" avoids this.
-        second: The compressor of the vector of kept values.
+        first: The sparsifier. It rounds the kept values to its `dtype` before stage 2
+            compresses them, unless that is "float64".
+        second: The compressor for the kept values.
     """
 
     first: Sparsifier
@@ -75,7 +75,16 @@ class Chain:
             self.second.check(self.first.kept_count(dimension))
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        return self._compress_values(self.first.compress(vector, draws), draws)
+        return self.compress_batch([vector], [draws])[0]
+
+    def compress_batch(
+        self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
+    ) -> list[Payload]:
+        if is_batched(self.first, "compress"):
+            first = cast("DataIndependentSparsifier", self.first)
+            return first.compress_batch(vectors, draws, self._compress_values)
+        sparse = map(self.first.compress, vectors, draws)  # lazy, to keep the order of draws
+        return list(map(self._compress_values, sparse, draws))
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         return cast("DataIndependentSparsifier", self.first).draw_indices(dimension, draws)
@@ -89,14 +98,29 @@ class Chain:
     def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
         if sparse.indices is None or dense.indices is not None:
-            requirement = "the payload of the first must have indices, that of the second none"
-            raise ConfigError(f"{self.first} and {self.second}: {requirement}")
+            raise ConfigError(
+                f"{self.first} and {self.second} cannot be chained: the first must return a "
+                "sparse payload and the second a dense one",
+                key="compressor",
+                code="conflict",
+            )
         return Payload(dense.values, dense.value_bytes, sparse.indices, sparse.index_bytes)
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        dense = self.second.read(values, b"", self.first.kept_count(dimension), None)
-        kept = self.first.read_indices(indices, dimension, mask)
-        return Payload(dense.values, values, kept, indices)
+        return self.read_batch([(values, indices)], dimension, [mask])[0]
+
+    def read_batch(
+        self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
+    ) -> list[Payload]:
+        count = self.first.kept_count(dimension)
+        dense = [self.second.read(values, b"", count, None).values for values, _ in messages]
+        kept = read_all_indices(self.first, messages, dimension, masks)
+        for numbers in dense:
+            Payload(numbers, b"").check(count)
+        return [
+            Payload(dense[row], values, kept[row], code)
+            for row, (values, code) in enumerate(messages)
+        ]
 
     def max_bytes(self, dimension: int) -> int:
         values = self.second.max_bytes(self.first.kept_count(dimension))
@@ -131,49 +155,52 @@ def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
     """Combine one or two compressors into one.
 
     Raises:
-        ConfigError: There are more or fewer, or the two cannot follow each other.
+        ConfigError: There are no stages or more than two, or they cannot be chained.
     """
     if not 1 <= len(stages) <= 2:
-        requirement = "must be one compressor, or two: a sparsifier and a compressor for its values"
-        raise invalid("[[compressor]]", [_kind_of(stage) for stage in stages], requirement)
+        raise ConfigError(
+            f"[[compressor]] has {len(stages)} stages; use one compressor, or a sparsifier "
+            "followed by a quantizer",
+            key="compressor",
+        )
     if len(stages) == 1:
         return stages[0]
     first, second = stages
     if not isinstance(first, Sparsifier):
-        requirement = "must be a sparsifier, such as random-sparsification or top-k"
-        raise invalid("[[compressor]] stage 1 kind", _kind_of(first), requirement)
+        hint = "use random-sparsification, round-robin or top-k"
+        raise _conflict(f"stage 1 must be a sparsifier, but is {_kind_of(first)}; {hint}", "kind")
     if isinstance(second, Sparsifier):
-        requirement = "must compress what stage 1 keeps, as qsgd does; not a second sparsifier"
-        raise invalid("[[compressor]] stage 2 kind", _kind_of(second), requirement)
+        hint = "use a quantizer such as qsgd"
+        raise _conflict(f"stage 2 cannot be the sparsifier {_kind_of(second)}; {hint}", "kind")
     if isinstance(first, BaseSparsifier) and first.dtype in TWO_BYTE_TYPES:
-        requirement = "must be float64 or float32, since stage 2 determines the sent values"
-        raise invalid("[[compressor]] stage 1 dtype", first.dtype, requirement)
+        hint = "use float32 or float64, because stage 2 encodes the values"
+        raise _conflict(f"stage 1 cannot have the dtype {first.dtype}; {hint}", "dtype")
     return Chain(first, second)
 
 
 def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
-    """The compressors that `chain_compressors` would combine into this one."""
+    """The stages of a compressor; the inverse of `chain_compressors`."""
     if isinstance(compressor, Chain):
         return compressor.first, compressor.second
     return (compressor,)
 
 
 def keep_for_bits(bits: float, compressor: Compressor) -> float:
-    """The fraction `keep`, up to 1, with which a long vector takes so many bits a coordinate.
+    """The fraction `keep`, at most 1, at which a large vector takes `bits` bits per coordinate.
 
-    Values, scales and the Rice code of evenly spread indices count.
+    The size includes the values, their scales, and the Rice code of random indices.
 
     Args:
-        bits: For each coordinate of the whole vector.
-        compressor: A built-in sparsifier, or a chain that begins with one; its `keep` is ignored.
+        bits: The average over all coordinates, including those that are not kept.
+        compressor: A built-in sparsifier, or a chain that starts with one; its `keep` is ignored.
 
     Raises:
-        ConfigError: `bits` is no positive number, or the compressor has no `keep`.
+        ConfigError: `bits` is not positive, or the compressor has no `keep`.
     """
     require(0 < bits < inf, "bits", bits, "must be a positive number")
     first, *second = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
-        raise invalid("kind", _kind_of(first), "must be a sparsifier, such as turns or top-k")
+        raise invalid("kind", _kind_of(first), "must be a sparsifier")
     values, length = second[0] if second else Identity(first.dtype), 10**7
 
     def size(count: int) -> float:
@@ -183,8 +210,12 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     return max(bisect_right(range(1, length + 1), bits * length, key=size), 1) / length
 
 
+def _conflict(problem: str, key: str) -> ConfigError:
+    return ConfigError(f"[[compressor]] {problem}", key=f"compressor.{key}", code="conflict")
+
+
 def _kind_of(compressor: Compressor) -> str:
-    # Imported here because the package, which has the registry, imports this module.
+    # Imported here because the package's __init__, which holds the registry, imports this module.
     from comlad.compression import COMPRESSORS
 
     return COMPRESSORS.kind_of(compressor)

@@ -8,50 +8,58 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._packing import require_zero_padding
+from comlad.compression._payload import (
+    Buffer,
+    Indices,
+    Payload,
+    malformed,
+    not_finite,
+    require_dense,
+)
 from comlad.compression._protocol import Draws, Preserved
 from comlad.config import require
-from comlad.errors import MessageError
 from comlad.process.memory import recycled
 
 _Floats = NDArray[np.float32]
 _Bytes = NDArray[np.uint8]
 
-# Values that are worked on at a time, so that temporaries stay in the processor's cache.
+# The number of values processed per step, so that temporaries stay in the CPU cache.
 _BLOCK = 2**16
 _INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger codes
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkQuantization:
-    """Quantization to 1, 2, 4 or 8 bits by chunks, without random draws (as in arXiv 2508.15706).
+    """Deterministic chunk-wise quantization to 1, 2, 4 or 8 bits (as in arXiv 2508.15706).
 
     A value becomes ±(a + j s), with j from 0 to J = 2^(`bits` − 1) − 1. Each chunk of c values
     has its own a and s:
 
     - 1 bit: a is the mean magnitude, as in scaled-sign;
     - 2 bits: a and a + s are the means of the magnitudes below and above their root mean square;
-    - 4 and 8 bits: a and a + J s are the smallest and the largest magnitude, and j is the nearest.
+    - 4 and 8 bits: a and a + J s are the smallest and largest magnitudes; j is rounded to nearest.
 
-    Biased, for methods with error feedback. α = 1/c with 1 and 2 bits, else 1/(1 + (c − 1)/(2J)²),
-    less 2 % for the rounding of a and s. Normally distributed values lose far less: 36 %, 12 %,
-    1.6 % and 0.005 % of ‖g‖².
+    Biased; needs error feedback. α = 1/c for 1 and 2 bits, and 1/(1 + (c − 1)/(2J)²) otherwise,
+    minus 2% for rounding a and s. For normally distributed values, the squared error is far
+    smaller: 36%, 12%, 1.6% and 0.005% of ‖g‖² for 1, 2, 4 and 8 bits.
 
-    a and s are sent as bfloat16, since float16 would turn updates below 3e-8 into zeros. α holds
-    for chunks whose largest magnitude is from 1e-33 to 1e33.
+    a and s are sent as bfloat16, because float16 would round updates below 3e-8 to zero. α holds
+    for chunks whose largest magnitude is between 1e-33 and 1e33.
 
     Args:
-        bits: The bits of a value: 1, 2, 4 or 8.
-        chunk: c, a multiple of 8 up to 65 536. Its scales take 32 bits, or 16 with `bits` = 1.
+        bits: Bits per value: 1, 2, 4 or 8.
+        chunk: The chunk size c, a multiple of 8 up to 65,536. The scales add 32 bits per chunk,
+            or 16 with `bits` = 1.
     """
 
     bits: int = 2
     chunk: int = 256
 
     def __post_init__(self) -> None:
-        require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8 bits")
+        require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")
         is_valid = 0 < self.chunk <= _BLOCK and self.chunk % 8 == 0
-        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8, from 8 to {_BLOCK}")
+        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8 from 8 to {_BLOCK}")
 
     @property
     def preserves(self) -> Preserved:
@@ -60,7 +68,7 @@ class ChunkQuantization:
     def check(self, dimension: int) -> None:
         """Accept every length."""
 
-    @np.errstate(all="ignore")  # the server rejects scales that are not finite
+    @np.errstate(all="ignore")  # the server rejects non-finite scales
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         data = np.empty(self.max_bytes(len(vector)), np.uint8)
         for chunks, scales, packed in self._blocks(vector, data):
@@ -75,15 +83,15 @@ class ChunkQuantization:
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_sizes(values, indices, self.max_bytes(dimension))
+        require_dense(values, indices, self.max_bytes(dimension))
         data = np.frombuffer(values, np.uint8)
         largest = data[: self._scale_bytes(dimension)].view("<u2").max(keepdims=True, initial=0)
         if largest[0] >= _INFINITY:
             scale = _as_floats(largest)[0]
-            requirement = "must have no sign" if np.isfinite(scale) else "must be finite"
-            raise MessageError(f"{scale} as a scale: {requirement}")
-        if (used := dimension * self.bits % 8) and data[-1] >> used:
-            raise MessageError("unused bits in the last byte: must be 0")
+            if not np.isfinite(scale):
+                raise not_finite("a scale", scale)
+            raise malformed(f"a scale must not be negative, but is {scale}")
+        require_zero_padding(values, dimension * self.bits)
         return Payload(self._decode(data, dimension), values)
 
     def max_bytes(self, dimension: int) -> int:
@@ -100,13 +108,13 @@ class ChunkQuantization:
         return 8 * self._scale_bytes(dimension) + dimension * self.bits
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
-        """The scales a and s of a valid payload, a row for each chunk; with 1 bit only a."""
+        """The scales a and s of a valid payload, one row per chunk; only a with 1 bit."""
         codes = np.frombuffer(values, "<u2", self._scale_bytes(dimension) // 2)
         return _as_floats(codes).reshape(-(-dimension // self.chunk), -1)
 
     @property
     def _top(self) -> int:
-        """J."""
+        """The highest level, J."""
         return (1 << self.bits - 1) - 1
 
     def _scale_bytes(self, dimension: int) -> int:
@@ -115,7 +123,7 @@ class ChunkQuantization:
     def _blocks(
         self, vector: NDArray[Any], data: _Bytes
     ) -> Iterator[tuple[NDArray[Any], NDArray[np.uint16], _Bytes]]:
-        """Views of some chunks at a time, as rows, and of their scales and codes in the bytes."""
+        """Yield blocks of chunks as rows, with views of their scales and codes in `data`."""
         codes = data[self._scale_bytes(len(vector)) :]
         for start, chunks in chunk_rows(vector, self.chunk):
             end = start + chunks.size
@@ -136,9 +144,9 @@ class ChunkQuantization:
         levels: _Floats = np.rint(magnitudes, out=magnitudes).clip(0, self._top, out=magnitudes)
         return levels.astype(np.uint8)
 
-    @np.errstate(all="ignore")  # the server rejects values that are not finite
+    @np.errstate(all="ignore")  # the server rejects non-finite values
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
-        """±a ± j s. Both products are exact, so that a fused multiply-add gives the same bits."""
+        """Compute ±a ± j s. Both products are exact, so a fused multiply-add changes nothing."""
         vector, (signs, levels) = recycled(dimension, np.float32), _tables(self.bits)
         for chunks, scales, packed in self._blocks(vector, data):
             floats, rows = _as_floats(scales), packed.astype(np.intp)
@@ -151,7 +159,7 @@ class ChunkQuantization:
 
 
 def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
-    """Some chunks at a time as rows, after their first index. A shorter last chunk comes alone."""
+    """Yield (start index, block of chunks as rows). A shorter last chunk is a block of its own."""
     whole, step = len(vector) - len(vector) % chunk, max(_BLOCK // chunk, 1) * chunk
     for start in range(0, whole, step):
         yield start, vector[start : min(start + step, whole)].reshape(-1, chunk)
@@ -160,11 +168,11 @@ def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[
 
 
 def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:
-    """The magnitudes above their row's root mean square, the mean of the others, and their own."""
+    """Split each row at its root mean square; return the upper mask and the mean of each side."""
     # einsum adds short rows three times as fast as sum.
     length = magnitudes.shape[1]
     limit = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
-    if (extreme := (limit < 1e-18) | (limit == np.inf)).any():  # squares are beyond float32
+    if (extreme := (limit < 1e-18) | (limit == np.inf)).any():  # the squares do not fit float32
         limit[extreme] = np.sqrt(np.square(magnitudes[extreme], dtype=np.float64).mean(axis=1))
     is_large = magnitudes > limit[:, None]
     large = is_large.astype(np.float32)
@@ -176,7 +184,7 @@ def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats
 
 
 def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
-    """Write numbers as bfloat16, rounded towards zero; returns them so."""
+    """Write scales as bfloat16, rounded toward zero, and return the rounded scales."""
     out[:] = scale.view(np.uint32) >> 16
     return _as_floats(out)
 
@@ -186,13 +194,13 @@ def _as_floats(scales: NDArray[np.uint16]) -> _Floats:
 
 
 def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
-    """The bytes of `pack_codes` as numbers, in a tenth of its time."""
+    """Pack codes like `pack_codes`, but into an array and ten times as fast."""
     if width == 1:
         return np.packbits(codes, bitorder="little")
     count = 8 // width
     if len(codes) % count:
         codes = np.append(codes, np.zeros(-len(codes) % count, np.uint8))
-    # One product moves all codes of a word, a byte each, side by side into its highest byte.
+    # Each byte of a word holds one code. One multiplication packs them all into the top byte.
     factor = sum(1 << 8 * (count - 1 - place) + width * place for place in range(count))
     words: NDArray[Any] = codes.view(f"<u{count}") * factor
     words >>= 8 * (count - 1)
@@ -201,7 +209,7 @@ def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
 
 @cache
 def _tables(width: int) -> tuple[_Floats, _Floats]:
-    """±1 and ±j of the codes in each byte, both of shape (256, 8 / width)."""
+    """Lookup tables from a byte to ±1 and ±j of its codes, both of shape (256, 8 / width)."""
     codes = np.arange(256)[:, None] >> np.arange(0, 8, width) & (1 << width) - 1
     is_negative, levels = np.divmod(codes, 1 << width - 1)
     signs = (1 - 2 * is_negative).astype(np.float32)

@@ -1,10 +1,9 @@
-"""Float types of the values that are sent, and stochastic rounding to float16 and bfloat16.
+"""The float types in which values are sent, and stochastic rounding to float16 and bfloat16.
 
-Stochastic rounding takes one of the two neighbours of a value in the shorter type, the upper
-one with probability equal to the value's relative position between them, so that the result
-is unbiased. A value that the type can represent stays unchanged, but −0 becomes 0. One random
-number is drawn per value. All steps are exact, except that a probability is a multiple of
-2^-53, as the random numbers are.
+Stochastic rounding picks one of a value's two neighbors in the smaller type. It picks the upper
+one with a probability equal to the value's relative position between them, so the result is
+unbiased. Representable values stay unchanged, except that −0 becomes 0. Each value consumes one
+random number. The computation is exact, except that probabilities are multiples of 2^-53.
 """
 
 from math import frexp, isfinite, ldexp
@@ -15,19 +14,18 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._packing import largest_magnitude
-from comlad.compression._payload import Buffer, Payload
+from comlad.compression._payload import Buffer, Payload, malformed, not_finite
 from comlad.compression._protocol import Draws, Preserved
-from comlad.errors import MessageError
 
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]
 TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 
-# To copy so many bytes takes less time than to make a view of them.
+# Up to this size, copying the bytes is faster than creating a view.
 _SHORT_BYTES = 2**12
 
 
 class _Floats:
-    """float64, or the nearest float32, whose rounding error is ignored in δ."""
+    """float64 or float32, rounded to nearest. δ ignores the rounding error."""
 
     delta = 0.0
 
@@ -47,17 +45,16 @@ class _Floats:
 
 
 class _Float16:
-    """Values h · 2^e: an int16 e, then float16 numbers h, the largest |h| from 2^14 to 2^15.
+    """Values h · 2^e, sent as an int16 e and float16 numbers h with max |h| from 2^14 to 2^15.
 
-    δ holds for fewer than 2^45 values: the spacing is 2^-10 of the power of two below a value, or
-    at most 2^-38 of the largest value. Values from 65 504 · 2^1008 up, just below the largest
-    float64, can overflow.
+    δ holds for fewer than 2^45 values: the spacing is 2^-10 times the power of two below a value,
+    or at most 2^-38 times the largest value. Values of 65,504 · 2^1008 and above can overflow.
     """
 
     delta = 2.0**-22
     preserves: Preserved = "nothing"
-    # With the lowest e, the smallest float16 becomes the smallest float64; with the highest, the
-    # largest one still fits into a float64.
+    # The range of e: from mapping the smallest float16 to the smallest float64, up to the largest
+    # e at which every float16 still fits into a float64.
     _LOWEST, _HIGHEST = -1050, 1008
 
     def size(self, count: int) -> int:
@@ -79,24 +76,24 @@ class _Float16:
     def read(self, data: Buffer) -> NDArray[Any]:
         exponent = int.from_bytes(data[:2], "little", signed=True)
         if not self._LOWEST <= exponent <= self._HIGHEST:
-            raise MessageError(f"{exponent} as exponent: must be {self._LOWEST} to {self._HIGHEST}")
+            raise malformed(f"the exponent {exponent} is outside {self._LOWEST} to {self._HIGHEST}")
         halves = np.frombuffer(data, "<f2", offset=2)
         largest = float(np.uint16(largest_magnitude(halves.view("<u2"), 16)).view(np.float16))
         if not isfinite(largest):
-            raise MessageError(f"{largest} as a value: must be finite")
+            raise not_finite("the largest value", largest)
         if not largest and exponent:
-            raise MessageError(f"{exponent} as exponent of zeros only: must be 0")
+            raise malformed(f"the exponent of an all-zero vector must be 0, but is {exponent}")
         is_small = 0 < largest < 2**14 and exponent > self._LOWEST
         if is_small or (largest > 2**15 and exponent < self._HIGHEST):
-            raise MessageError(f"{largest} as the largest magnitude: must be from 2^14 to 2^15")
+            raise malformed(f"the largest float16 must be from 2^14 to 2^15, but is {largest}")
         return halves.astype(np.float64) * ldexp(1, exponent)
 
 
 class _Bfloat16:
     """The upper half of a float32 for each value.
 
-    δ holds if no value except 0 is below 2^-126: the spacing is 2^-7 of the power of two below a
-    value, but at least 2^-133. Values above the largest bfloat16, just below 2^128, can overflow.
+    δ holds if no non-zero value is below 2^-126: the spacing is 2^-7 times the power of two below
+    a value, but at least 2^-133. Values above the largest bfloat16 (about 2^128) can overflow.
     """
 
     delta = 2.0**-16
@@ -116,7 +113,6 @@ class _Bfloat16:
         return (codes.astype(np.uint32) << 16).view(np.float32)
 
 
-# Each type has the `size` of so many values, rounds and `write`s them, and `read`s that many bytes.
 FLOAT_TYPES: dict[ValueType, _Floats | _Float16 | _Bfloat16] = {
     "float64": _Floats("<f8", "linearity"),
     "float32": _Floats("<f4", "equality"),
@@ -128,11 +124,11 @@ FLOAT_TYPES: dict[ValueType, _Floats | _Float16 | _Bfloat16] = {
 def _round_stochastically(
     vector: NDArray[np.float64], rng: Generator, significant: int, smallest: int
 ) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
-    """Integers m and exponents e such that m · 2^e is the vector in expectation.
+    """Integers m and exponents e such that m · 2^e equals the vector in expectation.
 
     2^e is the spacing of numbers with `significant` bits, but at least 2^smallest.
     """
-    # In place: memory for one more array of this length costs as much as all of the rest.
+    # In place: allocating another array of this length costs as much as all the arithmetic.
     fractions, exponents = np.frexp(vector)
     exponents -= significant
     np.maximum(exponents, smallest, out=exponents)

@@ -1,4 +1,4 @@
-"""No compression, or rounding to a shorter type."""
+"""No compression, or rounding to a smaller float type."""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -7,29 +7,28 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._payload import Buffer, Indices, Payload, require_dense
 from comlad.compression._protocol import Draws, Preserved
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """No compression, C(g) = g, or rounding to a shorter type.
+    """No compression, C(g) = g, or rounding to a smaller float type.
 
-    "float16" and "bfloat16" take two bytes a coordinate and use stochastic rounding, which
-    is unbiased with δ = 2^-22 and 2^-16. "float16" has one exponent for the whole vector and
-    covers 38 powers of two below the largest coordinate. "bfloat16" has the exponent range
-    of float32; its δ holds for vectors without coordinates below 2^-126, except 0.
+    "float16" and "bfloat16" take two bytes per coordinate and use stochastic rounding, which is
+    unbiased with δ = 2^-22 and 2^-16, respectively. "float16" adds a shared exponent for the whole
+    vector and covers 38 powers of two below the largest coordinate. "bfloat16" has the exponent
+    range of float32; its δ holds if no non-zero coordinate is below 2^-126.
 
     Args:
-        dtype: The type in which values are sent: 8 bytes each in "float64", 4 in "float32", 2
-            in "float16" and "bfloat16" (default: the type of the gradients, which is float64, or
-            float32 for a neural network).
+        dtype: The float type in which values are sent (default: the type of the gradients, which
+            is float32 for neural networks and float64 otherwise).
     """
 
     dtype: ValueType | None = None
 
     def with_type(self, dtype: "np.dtype[Any]") -> "Identity":
-        """The compressor that sends values in this type unless it has another."""
+        """This compressor, with `dtype` as the default for its float type."""
         if self.dtype is not None:
             return self
         return replace(self, dtype="float32" if dtype == np.float32 else "float64")
@@ -46,7 +45,7 @@ class Identity:
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         floats = FLOAT_TYPES[self.dtype or "float64"]
-        require_sizes(values, indices, floats.size(dimension))
+        require_dense(values, indices, floats.size(dimension))
         return Payload(floats.read(values), values)
 
     def max_bytes(self, dimension: int) -> int:

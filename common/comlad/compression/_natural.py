@@ -7,10 +7,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._payload import Buffer, Indices, Payload, require_dense
 from comlad.compression._protocol import Draws, alpha_from_delta
 
-# Bits of sign and exponent, and the smallest and the largest exponent of a power of two.
+# The number of sign and exponent bits, the smallest exponent, and the largest exponent.
 _FORMATS: dict[str, tuple[int, int, int]] = {
     "float32": (9, -126, 127),
     "float64": (12, -1022, 1023),
@@ -22,15 +22,16 @@ class Natural:
     """Natural compression to signed powers of two (Horváth et al., MSML 2022, arXiv 1905.10988).
 
     A coordinate with 2^e ≤ |g_q| < 2^(e+1) becomes sgn(g_q) 2^e with probability
-    2 − |g_q|/2^e, else sgn(g_q) 2^(e+1). Unbiased, δ = 1/8, attained at |g_q| = 4/3 · 2^e.
+    2 − |g_q|/2^e, and sgn(g_q) 2^(e+1) otherwise. Unbiased with δ = 1/8, which is attained at
+    |g_q| = 4/3 · 2^e.
 
-    Magnitudes below the smallest power of two become 0 or that power, still unbiased, but
-    with a large relative error: δ holds for vectors without such coordinates, except 0.
-    Magnitudes above the largest power become infinite, and the server rejects the vector.
+    Magnitudes below the smallest power of two become 0 or that power. This is still unbiased, but
+    δ holds only for vectors without such non-zero coordinates. Magnitudes above the largest power
+    become infinite, and the server rejects the vector.
 
     Args:
-        dtype: Float type that sets the range of the powers: "float32", 2^−126 to 2^127 in 9
-            bits a coordinate, or "float64", 2^−1022 to 2^1023 in 12 bits.
+        dtype: The float type that sets the range of the powers. "float32" covers 2^−126 to 2^127
+            with 9 bits per coordinate; "float64" covers 2^−1022 to 2^1023 with 12 bits.
     """
 
     dtype: Literal["float32", "float64"] = "float32"
@@ -55,7 +56,7 @@ class Natural:
         return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_sizes(values, indices, self.max_bytes(dimension))
+        require_dense(values, indices, self.max_bytes(dimension))
         codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
         floats = codes.astype(f"u{size}") << 8 * size - self._width

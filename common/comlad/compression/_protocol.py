@@ -1,29 +1,37 @@
-"""Interface of compressors, and optional interfaces: error bounds, masks, sparsifiers."""
+"""The compressor interface, its optional extensions, and the functions that call compressors."""
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Indices, Payload
+from comlad.compression._payload import Buffer, Indices, Message, Payload
+from comlad.config import replaces_only
 
-# Which coordinates the server chooses: none, those of each device, or the same for all devices.
+# The server chooses the kept coordinates: never, for each device, or once for the whole round.
 MaskScope = Literal["none", "device", "round"]
-# What the payloads of one round preserve of the devices' vectors: "equality" if equal vectors
-# give equal payloads, "linearity" if C is one linear map, in float64, for all devices.
+# The structure that compression preserves within a round: "equality" if equal vectors give equal
+# payloads, "linearity" if C is the same linear map, in float64, for all devices.
 Preserved = Literal["nothing", "equality", "linearity"]
+
+# A batch has at most this many coordinates in total, so that its temporaries stay small.
+_BATCH_COORDINATES = 2**16
 
 
 class Draws:
-    """Random generator and mask key for one compression.
+    """The source of randomness for compressing one vector.
+
+    The devices of a process share one generator, which is reset when a device first accesses
+    `rng`. A device must therefore finish drawing before the next one starts.
 
     Args:
-        generator: Creates the device's random generator. Called at most once, and only if
-            the compressor draws: it takes longer than compressing a short vector.
-        mask_key: 16 bytes from the server that determine the kept coordinates; empty
-            unless the compressor uses a mask.
+        generator: Returns the device's random generator. It is slow, so it is called at most once,
+            and only if the compressor needs random numbers.
+        mask_key: 16 bytes from the server that determine the kept coordinates; empty unless the
+            compressor uses a mask.
     """
 
     __slots__ = ("_generator", "_rng", "mask_key")
@@ -42,9 +50,9 @@ class Draws:
 class Compressor(Protocol):
     """A configured compressor C: a frozen dataclass whose fields are its parameters.
 
-    It defines the bytes of its payloads. They do not describe their format, since device and server
-    have the same compressor. A quantizer whose values begin with float64 scales, such as a norm,
-    may have their number as `scale_count`, for the attack quantizer-range.
+    A compressor defines its own wire format. Payloads do not name the format, because device and
+    server use the same compressor. If the value bytes start with float64 scales, such as a norm,
+    set `scale_count` to their number to enable the quantizer-range attack.
     """
 
     def check(self, dimension: int) -> None:
@@ -53,44 +61,44 @@ class Compressor(Protocol):
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         """Compute C(vector); `vector`, float64 or float32, has shape (Q,) and is not modified.
 
-        The payload may share memory with `vector`. `read` must find its numbers in its bytes.
+        The payload may share memory with `vector`. `read` must recover its numbers from its bytes.
         """
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         """Check and decode the bytes of a payload, which may come from an attacker.
 
-        Whatever the compressor, the server then rejects values that are not finite, and indices
-        that are not ascending or out of range.
+        Afterwards the server always rejects non-finite values, and indices that are unsorted or
+        out of range.
 
         Args:
             values: `Payload.value_bytes` as received.
             indices: `Payload.index_bytes` as received.
             dimension: Q.
-            mask: The coordinates that the server chose (`SupportsMask`); None if it chose none.
+            mask: The coordinates that the server chose (see `SupportsMask`), or None.
 
         Raises:
             MessageError: The bytes are not in the format of `compress`.
         """
 
     def max_bytes(self, dimension: int) -> int:
-        """The largest number of bytes of values and indices, for a vector of length Q."""
+        """The maximum size of the values and indices together, for a vector of length Q."""
 
 
 @runtime_checkable
 class HasErrorBounds(Protocol):
     """A compressor with known error bounds and size, for vectors of length Q = `dimension`.
 
-    The bounds are the tightest known that hold for every g, without the rounding to float32.
+    The bounds are the tightest known for arbitrary g. They ignore rounding to float32.
     """
 
     def delta(self, dimension: int) -> float | None:
-        """δ of E‖C(g) − g‖² ≤ δ‖g‖² if C is unbiased, E C(g) = g; else None."""
+        """The variance bound δ in E‖C(g) − g‖² ≤ δ‖g‖²; None if C is biased."""
 
     def alpha(self, dimension: int) -> float | None:
-        """α > 0 of E‖C(g) − g‖² ≤ (1 − α)‖g‖²; None if none is known."""
+        """The contraction factor α > 0 in E‖C(g) − g‖² ≤ (1 − α)‖g‖²; None if unknown."""
 
     def payload_bits(self, dimension: int) -> float:
-        """Size of C(g) in bits: values as they are sent, indices at their entropy."""
+        """The size of C(g) in bits: the values as sent, plus the entropy of the indices."""
 
 
 @runtime_checkable
@@ -98,15 +106,14 @@ class SupportsMask(Protocol):
     """A compressor that can keep coordinates chosen by the server, so that no index is sent."""
 
     @property
-    def mask_scope(self) -> MaskScope:
-        """Whether the server chooses coordinates, and for which devices at a time."""
+    def mask_scope(self) -> MaskScope: ...
 
     @property
     def parts(self) -> int:
-        """Number of equal parts of a vector; the same coordinates of each part are kept."""
+        """The number of equal segments of a vector; each keeps the same coordinates."""
 
     def mask(self, dimension: int, key: bytes) -> Indices:
-        """Indices of the coordinates that a mask key selects, ascending."""
+        """The indices that a mask key selects, ascending."""
 
 
 @runtime_checkable
@@ -114,53 +121,33 @@ class Sparsifier(Compressor, Protocol):
     """A compressor that keeps a fixed number of coordinates; it can be stage 1 of a chain."""
 
     def kept_count(self, dimension: int) -> int:
-        """Number of kept coordinates."""
+        """The number of kept coordinates."""
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         """Check and decode the indices of a payload, as `read` does."""
 
     def index_bits(self, dimension: int) -> float:
-        """Entropy of the kept indices in bits; 0 if the server chose them."""
+        """The entropy of the kept indices in bits; 0 if the server chose them."""
 
     def max_index_bytes(self, dimension: int) -> int:
-        """Largest size of the encoded indices."""
-
-
-class DataIndependentSparsifier(Protocol):
-    """A sparsifier that chooses coordinates without their values, so that others are not needed.
-
-    `compress(vector, draws)` equals, with `indices = draw_indices(len(vector), draws)`,
-    `compress_kept(len(vector), indices, vector[indices], draws)`.
-    """
-
-    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
-        """The indices of the kept coordinates, ascending."""
-
-    def compress_kept(
-        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
-    ) -> Payload:
-        """The payload of a vector that has these values at the drawn indices."""
-
-
-@runtime_checkable
-class PreservesStructure(Protocol):
-    """A compressor whose payloads can be decoded by a gradient code such as DRACO's."""
-
-    @property
-    def preserves(self) -> Preserved:
-        """What C preserves in a round, see `Preserved`."""
+        """The maximum size of the encoded indices."""
 
 
 def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    return list(map(compressor.compress, vectors, draws))
+    if not (len(vectors) and is_batched(compressor, "compress")):
+        return list(map(compressor.compress, vectors, draws))
+    payloads: list[Payload] = []
+    for batch in _batches(len(vectors), len(vectors[0])):
+        payloads += cast("Any", compressor).compress_batch(vectors[batch], draws[batch])
+    return payloads
 
 
 def read_all(
     compressor: Compressor,
-    messages: Sequence[tuple[Buffer, bytes]],
+    messages: Sequence[Message],
     dimension: int,
     masks: Sequence[Indices | None],
 ) -> list[Payload]:
@@ -169,39 +156,60 @@ def read_all(
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    payloads = [
-        compressor.read(values, indices, dimension, mask)
-        for (values, indices), mask in zip(messages, masks, strict=True)
-    ]
-    for payload in payloads:
-        payload.check(dimension)
+    payloads: list[Payload] = []
+    if is_batched(compressor, "read"):
+        for batch in _batches(len(messages), dimension):
+            payloads += cast("Any", compressor).read_batch(messages[batch], dimension, masks[batch])
+        return payloads
+    for (values, indices), mask in zip(messages, masks, strict=True):
+        payloads.append(compressor.read(values, indices, dimension, mask))
+        payloads[-1].check(dimension)
     return payloads
 
 
+def is_batched(compressor: object, method: str) -> bool:
+    """Return True if there is a `METHOD_batch`, and no subclass has overridden only `METHOD`.
+
+    Batch methods are internal to the built-in sparsifiers. They return checked results.
+    """
+    return _has_batch_method(cast("Any", type(compressor)), method)
+
+
+@cache
+def _has_batch_method(cls: type, method: str) -> bool:
+    return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
+
+
+def _batches(count: int, dimension: int) -> list[slice]:
+    size = _BATCH_COORDINATES // dimension or 1
+    return [slice(start, start + size) for start in range(0, count, size)]
+
+
 def preserved_structure(compressor: Compressor) -> Preserved:
-    """What a compressor preserves in a round; "nothing" unless it declares more."""
-    return compressor.preserves if isinstance(compressor, PreservesStructure) else "nothing"
+    """The structure that a compressor declares as `preserves`, which DRACO needs for decoding."""
+    preserved: Preserved = getattr(compressor, "preserves", "nothing")
+    return preserved
 
 
 def mask_scope(compressor: Compressor) -> MaskScope:
-    """Whether the server chooses coordinates, and for which devices at a time."""
-    # Called in every round, for which isinstance with a protocol is too slow.
+    """The scope of the compressor's mask; "none" if it does not use one."""
+    # Not isinstance with a protocol, which is too slow to call in every round.
     scope: MaskScope = getattr(compressor, "mask_scope", "none")
     return scope
 
 
 def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | None:
-    """The coordinates that the server chose by a mask key; None if the compressor uses no mask."""
+    """The coordinates that a mask key selects; None if the compressor does not use a mask."""
     if mask_scope(compressor) == "none":
         return None
     return cast("SupportsMask", compressor).mask(dimension, key)
 
 
 def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, key: bytes) -> bool:
-    """Check that the server reads a payload's numbers from its bytes, with this mask key.
+    """Return True if decoding a payload's bytes with this mask key reproduces its numbers.
 
     Raises:
-        MessageError: It cannot read them.
+        MessageError: The bytes cannot be decoded.
     """
     mask = mask_for(compressor, dimension, key)
     read = compressor.read(bytes(payload.value_bytes), payload.index_bytes, dimension, mask)
@@ -211,5 +219,5 @@ def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, 
 
 
 def alpha_from_delta(delta: float | None) -> float | None:
-    """α = 1 − δ of an unbiased compressor, if that is above 0."""
+    """α = 1 − δ for an unbiased compressor; None unless it is positive."""
     return 1 - delta if delta is not None and delta < 1 else None

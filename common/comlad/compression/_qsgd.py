@@ -15,12 +15,11 @@ from comlad.compression._packing import (
     unpack_codes,
     unpack_scale,
 )
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._payload import Buffer, Indices, Payload, malformed, require_dense
 from comlad.compression._protocol import Draws, alpha_from_delta
 from comlad.config import require
-from comlad.errors import MessageError
 
-# With more levels a value would take more than half of a float32.
+# With more levels, a value would take more than 17 bits.
 MAX_LEVELS = 2**16 - 1
 
 
@@ -31,14 +30,14 @@ class Qsgd:
     C(g)_q = ‖g‖ sgn(g_q) ℓ_q/s, where ℓ_q is r_q = s|g_q|/‖g‖ rounded down or up at random
     such that E ℓ_q = r_q. Unbiased, with E‖C(g) − g‖² = ‖g‖²/s² Σ φ(r_q), where
     φ(r) = (r − ⌊r⌋)(1 − r + ⌊r⌋) and Σ r_q² = s². The paper's bound is
-    δ = min(Q/s², √Q/s). A tighter one follows from φ(r) ≤ 1/4 and φ(r) = r − r² for r ≤ 1:
+    δ = min(Q/s², √Q/s). A tighter bound follows from φ(r) ≤ 1/4 and φ(r) = r − r² for r ≤ 1:
 
-    - δ = √Q/s − 1 if s ≤ √Q/2 or s = 1, attained where all magnitudes are equal;
-    - δ = Q/(4s²) otherwise, attained where each r_q is an integer plus 1/2, which requires
+    - δ = √Q/s − 1 if s ≤ √Q/2 or s = 1, attained when all magnitudes are equal;
+    - δ = Q/(4s²) otherwise, attained when each r_q is an integer plus 1/2, which requires
       that 4s² is a sum of Q odd squares.
 
     Args:
-        levels: s, from 1 to 65 535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
+        levels: s, from 1 to 65,535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
     """
 
     scale_count: ClassVar[int] = 1
@@ -55,9 +54,9 @@ class Qsgd:
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         largest = float(magnitudes.max())
-        if not 0 < largest < inf:  # zero, or not finite, which the server rejects
+        if not 0 < largest < inf:  # the server rejects a non-finite norm
             return self._payload(largest, np.zeros(len(vector), np.int32))
-        magnitudes /= largest  # so that no square overflows or vanishes
+        magnitudes /= largest  # so that no square overflows or underflows
         norm = sqrt((magnitudes * magnitudes).sum())
         ratios = magnitudes / norm * self.levels
         multiples = np.floor(ratios)
@@ -65,18 +64,19 @@ class Qsgd:
         return self._payload(largest * norm, np.copysign(multiples, vector).astype(np.int32))
 
     def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
-        """The norm, then for each value ℓ, with a bit above it if the value is negative."""
+        """Encode the norm, then each level ℓ with a sign bit on top."""
         codes = np.abs(multiples) | (multiples < 0).astype(np.int32) << self._width - 1
         data = pack_scales(norm) + pack_codes(codes, self._width)
         return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_sizes(values, indices, self.max_bytes(dimension))
-        norm, codes = unpack_scale(values, "norm"), unpack_codes(values[8:], dimension, self._width)
+        require_dense(values, indices, self.max_bytes(dimension))
+        norm = unpack_scale(values, "the norm")
+        codes = unpack_codes(values[8:], dimension, self._width)
         if (largest := largest_magnitude(codes, self._width)) > self.levels:
-            raise MessageError(f"{largest} of {self.levels} levels: must be at most as many")
+            raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
         if not norm:
-            require_zeros(codes, "norm = 0")
+            require_zeros(codes, "the norm is 0")
         sign, signed = 1 << self._width - 1, codes.view(np.int32)
         multiples = np.where(signed < sign, signed, sign - signed)
         return Payload(norm * (multiples / self.levels), values)

@@ -1,26 +1,33 @@
-"""Uniformly random subsets of a vector's coordinates, drawn by a device or from a mask key."""
+"""Uniformly random subsets of a vector's coordinates, drawn by a device or from a key."""
 
+from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.compression._protocol import Draws
+from comlad.compression._sparsity import IndexRows, as_matrix
 from comlad.rng import keyed_numbers
 
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
 _SHORT = 256
-# Below this number of indices, or this fraction of all, sorting them is faster than marking them in
-# a boolean array.
+# Sorting indices is faster than marking them in a boolean array below this count or fraction of Q.
 _FEW, _FEW_OF_ALL = 512, 1 / 8
 
 
-def draw_subset(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
-    """Draw `count` of `dimension` indices; ascending."""
-    if dimension <= _SHORT:
-        indices = rng.random(dimension).argpartition(count - 1)[:count]
-        indices.sort()
-        return indices
+def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> IndexRows:
+    """Draw `count` of `dimension` indices for each device, ascending."""
+    if dimension > _SHORT:
+        return [_draw_from_many(own.rng, dimension, count) for own in draws]
+    keys = as_matrix([own.rng.random(dimension) for own in draws])
+    indices = keys.argpartition(count - 1)[:, :count].copy()
+    indices.sort()
+    return indices
+
+
+def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
     indices = rng.choice(dimension, count, replace=False, shuffle=False)
     if count < _FEW or count < _FEW_OF_ALL * dimension:
         indices.sort()
@@ -30,13 +37,13 @@ def draw_subset(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]
     return np.flatnonzero(chosen)
 
 
-# The devices of a process, and the server in a simulation, all use the common mask of a round.
+# Cached because all devices of a process, and a simulated server, use the same common mask.
 @lru_cache(maxsize=2)
 def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> NDArray[np.int64]:
     """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
 
-    The same indices are chosen in each of `parts` equal parts. docs/protocol.md defines how
-    they are drawn. Time and memory grow with `count`, not with `dimension`, where `count` is small.
+    Each of the `parts` equal segments gets the same indices; docs/protocol.md defines how they are
+    drawn. For a small `count`, time and memory do not depend on `dimension`.
     """
     length = dimension // parts
     chosen = _keyed_indices(key, length, count // parts)
@@ -54,13 +61,13 @@ def _keyed_indices(key: bytes, length: int, count: int) -> NDArray[np.int64]:
 
 
 def _first_distinct(key: bytes, length: int, count: int) -> NDArray[np.int64]:
-    """The first `count` distinct indices of the key's random sequence, at most half; ascending."""
+    """The first `count` distinct indices in the key's random sequence, ascending."""
     if not count:
         return np.zeros(0, np.int64)
-    # As many numbers as contain `count` distinct indices on average, and a few more.
+    # The expected number of draws that yield `count` distinct indices, plus a margin.
     numbers = int(-length * np.log1p(-count / length) + 4 * np.sqrt(count)) + 16
     while True:
-        # An index and its position in the sequence in one integer: sorting these is fast.
+        # Pack each index and its position in the sequence into one integer, for a fast sort.
         pairs = _scale(keyed_numbers(key, numbers), length) << np.uint64(32)
         pairs |= np.arange(numbers, dtype=np.uint64)
         pairs.sort()
@@ -78,7 +85,7 @@ def _first_distinct(key: bytes, length: int, count: int) -> NDArray[np.int64]:
 
 
 def _scale(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
-    """floor(m · length / 2^64) of each number m, for a length below 2^32."""
+    """floor(m · length / 2^64) for each number m; `length` must be below 2^32."""
     half, factor = np.uint64(32), np.uint64(length)
     low = (numbers & np.uint64(2**32 - 1)) * factor >> half
     scaled: NDArray[np.uint64] = ((numbers >> half) * factor + low) >> half

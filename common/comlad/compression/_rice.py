@@ -1,91 +1,106 @@
-"""The Rice code of the indices of a sparse vector, close to the entropy of a random subset.
+"""Rice coding of sparse indices, which comes close to the entropy of a random subset.
 
-An index is encoded as the number g of coordinates between it and the one before. First come the w
-low bits of all numbers, then their other bits, each number in unary: as many 0s, and a 1. With
-w = 0 that is a bitmap without its last 0s. Indices have one valid encoding; others are rejected.
+Each index is encoded as its gap g, the number of coordinates between it and the previous index.
+A code starts with the w low bits of all gaps. The high bits of each gap follow in unary: g >> w
+zeros, then a one. With w = 0, the code is a bitmap without trailing zeros. Every set of indices
+has exactly one valid code.
+
+The functions encode and decode many vectors at once, because calling numpy for each short vector
+takes ten times as long as the arithmetic.
 """
 
+from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
 
-from comlad.compression._packing import pack_bits
 from comlad.compression._payload import Indices
-from comlad.errors import MessageError
-
-# Up to this many indices a code is made of one long integer.
-_FEW = 48
+from comlad.errors import ErrorCode, MessageError
 
 
 def encode_indices(indices: Indices, dimension: int) -> bytes:
     """The Rice code of ascending indices below Q = `dimension`."""
-    count = len(indices)
-    width = rice_parameter(dimension, count)
-    if count <= _FEW:
-        return _encode_few(indices.tolist(), width)
-    gaps, low = indices - 1, count * width
-    gaps[0] += 1
-    gaps[1:] -= indices[:-1]
-    lowest = gaps.astype("u1" if width <= 8 else "u4")
-    # In place, from the lengths of the unary numbers to where each ends.
-    gaps >>= width
-    gaps[1:] += 1
-    ends = np.add.accumulate(gaps, out=gaps)
-    bits = np.zeros(low + ends[-1] + 1, np.uint8)
-    bits[low:][ends] = 1
-    for place in range(width):
-        bits[place:low:width] = lowest >> place & 1
-    return pack_bits(bits)
-
-
-def _encode_few(indices: list[int], width: int) -> bytes:
-    """The same code as one long integer; faster than arrays for few indices."""
-    code, place, end, first = 0, 0, len(indices) * width, 0
-    low_bits = (1 << width) - 1
-    for index in indices:
-        number = index - first
-        end += number >> width
-        code |= 1 << end | (number & low_bits) << place
-        first, place, end = index + 1, place + width, end + 1
-    return code.to_bytes(-(-end // 8), "little")
+    return encode_rows(indices.astype(np.int64, copy=False)[None], dimension)[0]
 
 
 def decode_indices(data: bytes, count: int, dimension: int) -> Indices:
-    """Decode exactly `count` ascending indices below Q = `dimension`.
+    """Decode exactly `count` ascending indices below Q = `dimension`, or raise MessageError."""
+    indices: Indices = decode_rows([data], count, dimension)[0]
+    return indices
 
-    Needs memory in proportion to `data`.
+
+def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
+    """The Rice code of each row of `indices`, shape (n, k)."""
+    rows, count = indices.shape
+    if not count:
+        return [b""] * rows
+    width, flat = rice_parameter(dimension, count), indices.ravel()
+    low, size = count * width, _code_bytes(max(flat[count - 1 :: count].tolist()) + 1, count, width)
+    gaps = flat - 1
+    gaps[1:] -= flat[:-1]
+    firsts = gaps[::count]
+    firsts[...] = flat[::count]
+    bits = np.zeros((rows, 8 * size), np.uint8)
+    if width:
+        words = gaps.astype("u1" if width <= 8 else "<u4")
+        low_bits = np.unpackbits(words.view(np.uint8), bitorder="little").reshape(rows, count, -1)
+        for place in range(width):
+            bits[:, place:low:width] = low_bits[:, :, place]
+        gaps >>= width
+    # In place: the length of each unary number, then the position of its final 1 in `bits`.
+    gaps += 1
+    firsts += np.arange(low - 1, bits.size - 1, 8 * size)
+    ends = gaps.reshape(rows, count)
+    np.add.accumulate(ends, 1, out=ends)
+    bits.ravel()[gaps] = 1
+    data = np.packbits(bits, bitorder="little").tobytes()
+    return [data[start : start + size].rstrip(b"\0") for start in range(0, len(data), size)]
+
+
+def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
+    """Decode n Rice codes into ascending indices below Q = `dimension`, shape (n, `count`).
+
+    Memory use is proportional to the size of the codes, even if `count` is much larger.
 
     Raises:
-        MessageError: There are more or fewer, one is too large, or the encoding is not valid.
+        MessageError: A code is malformed, has the wrong number of indices, or exceeds Q.
     """
-    width = rice_parameter(dimension, count)
-    low = count * width
-    if len(data) > (most := max_index_bytes(dimension, count)):
-        raise MessageError(f"{len(data)} bytes of indices: must be at most {most}")
-    if data.endswith(b"\0"):
-        raise MessageError("0 as the last byte of a Rice code: must end with its last 1")
-    bits = np.unpackbits(np.frombuffer(data, np.uint8), bitorder="little")
-    (indices,) = bits[low:].view(bool).nonzero()
-    if len(indices) != count:
-        raise MessageError(f"{len(indices)} indices in a Rice code: must be {count}")
+    rows, size, width = len(codes), max(map(len, codes)), rice_parameter(dimension, count)
+    if size > (limit := max_index_bytes(dimension, count)):
+        raise _error(f"expected at most {limit} bytes of indices, but got {size}", "wrong-size")
+    if b"\0" in [code[-1:] for code in codes]:
+        raise _error("the Rice code of the indices ends with a zero byte")
+    data = np.frombuffer(b"".join([code.ljust(size, b"\0") for code in codes]), np.uint8)
+    bits, low = np.unpackbits(data, bitorder="little").reshape(rows, 8 * size), count * width
+    unary = bits[:, low:]
+    (ones,) = unary.ravel().view(bool).nonzero()
+    if len(ones) != rows * count:
+        raise _error(f"expected {rows * count} indices, but got {len(ones)}", "wrong-size")
+    indices = ones.reshape(rows, count)
+    if not count:
+        return indices
+    if rows > 1:
+        indices -= np.arange(0, unary.size, unary.shape[1])[:, None]
+        # The total is also right if one code has too few indices and another has too many.
+        if indices[:, 0].min() < 0 or indices[:, -1].max() >= unary.shape[1]:
+            raise _error(f"expected {count} indices in every Rice code", "wrong-size")
     if width:
         # Index j is j + g_0 + … + g_j, and its 1 is at j + the sum of their high bits.
-        numbers = bits[:low:width].astype(np.int64)
+        gaps = bits[:, :low:width].astype(np.int64)
         for place in range(1, width):
-            numbers |= np.left_shift(bits[place:low:width], place, dtype=np.int64)
-        numbers[1:] -= (1 << width) - 1  # the shift multiplies j, too
+            gaps |= np.left_shift(bits[:, place:low:width], place, dtype=np.int64)
+        gaps[:, 1:] -= (1 << width) - 1  # the shift below also multiplies j
         indices <<= width
-        indices += np.add.accumulate(numbers, out=numbers)
-    if count and indices[-1] >= dimension:
-        raise MessageError(f"index {indices[-1]}: must be less than the dimension {dimension}")
+        indices += np.add.accumulate(gaps, axis=1, out=gaps)
+    if (last := max(ones[count - 1 :: count].tolist())) >= dimension:
+        raise _error(f"index {last} is out of range for a vector of {dimension} coordinates")
     return indices
 
 
 @lru_cache(maxsize=256)
 def max_index_bytes(dimension: int, count: int) -> int:
-    """The largest size of the Rice code of `count` indices: the numbers g sum to at most Q − k."""
-    width = rice_parameter(dimension, count)
-    return (count * (1 + width) + (dimension - count >> width) + 7) // 8
+    """The maximum size of the Rice code of `count` indices."""
+    return _code_bytes(dimension, count, rice_parameter(dimension, count))
 
 
 def mean_index_bits(dimension: int, count: int) -> float:
@@ -94,13 +109,22 @@ def mean_index_bits(dimension: int, count: int) -> float:
     return count * (width + 1 / (1 - (1 - count / dimension) ** (1 << width)))
 
 
-@lru_cache(maxsize=256)  # called several times per vector, mostly with the same arguments
+@lru_cache(maxsize=256)
 def rice_parameter(dimension: int, kept: int) -> int:
-    """Number w of low bits of each gap that the Rice code sends unchanged.
+    """The number w of low bits of each gap that are sent unchanged.
 
-    The gaps of a random subset, minus 1, are nearly geometric with mean Q/k − 1, for which
-    the best w is the largest with 2^w ln(Q/(Q − k)) ≤ 2 ln((1 + √5)/2) (Kiely, IPN
-    Progress Report 42-159, 2004). Computed in integers, so that every machine gets the
-    same: 1/ln(Q/(Q − k)) is nearly Q/k − 1/2, and the right-hand side 26/27.
+    The gaps of a random subset are nearly geometric with mean Q/k − 1. The best w is then the
+    largest with 2^w ln(Q/(Q − k)) ≤ 2 ln((1 + √5)/2) (Kiely, IPN Progress Report 42-159, 2004).
+    Integer arithmetic gives the same result on every machine: it approximates 1/ln(Q/(Q − k)) by
+    Q/k − 1/2, and the right-hand side by 26/27.
     """
     return max(0, (13 * (2 * dimension - kept) // (27 * max(kept, 1))).bit_length() - 1)
+
+
+def _code_bytes(end: int, count: int, width: int) -> int:
+    """An upper bound on the size of a code: the gaps of indices below `end` sum to `end` − k."""
+    return (count * (1 + width) + (end - count >> width) + 7) // 8
+
+
+def _error(message: str, code: ErrorCode = "invalid-value") -> MessageError:
+    return MessageError(message, key="indices", code=code)

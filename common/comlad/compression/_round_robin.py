@@ -1,38 +1,38 @@
-"""A mask that all devices share, in which the coordinates take turns."""
+"""Round-robin sparsification: a common mask that cycles through the coordinates."""
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Indices, Payload
-from comlad.compression._protocol import Draws, MaskScope, Preserved
-from comlad.compression._sparsity import BaseSparsifier, check_keep
+from comlad.compression._payload import Indices
+from comlad.compression._protocol import MaskScope, Preserved
+from comlad.compression._sparsity import DataIndependentSparsifier, check_keep
 from comlad.rng import Stream, keyed_numbers, run_generator
 
-# A mask key has so many bytes that are the same in all rounds, and then the number of the round.
+# A mask key consists of bytes that are fixed for the run, followed by the round number.
 _RUN_BYTES, _ROUND_BYTES = 12, 4
-_BLOCK = 2**15  # cells at a time, so that temporaries stay in the processor's cache
+_BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
 
 
 @dataclass(frozen=True, slots=True)
-class RoundRobin(BaseSparsifier):
-    """A common mask in which each coordinate has its turn, at least once in ⌈Q/k⌉ rounds.
+class RoundRobin(DataIndependentSparsifier):
+    """Round-robin sparsification: every coordinate is sent at least once in ⌈Q/k⌉ rounds.
 
-    The vector is cut into k cells of nearly equal length. A round keeps one coordinate of each
-    cell, unscaled: at first a random one, then always the next. No indices are sent. The rule is
-    given the k kept coordinates alone, and every device has sent all of them, so that no Byzantine
-    device decides one alone (as with the random common mask of RoSDHB, arXiv 2508.17129).
+    The vector is split into k cells of nearly equal length. Each round keeps one unscaled
+    coordinate per cell, starting at a random position and advancing by one. All devices use the
+    same mask, so no indices are sent. The aggregator sees only the k kept coordinates, each with a
+    value from every device, so a Byzantine device never determines a coordinate alone (as with
+    the random common mask of RoSDHB, arXiv 2508.17129).
 
-    Biased, for methods that keep what was not sent. α = 1/⌈Q/k⌉ on average over the first
-    coordinates; the masks of different rounds are not independent.
+    Biased; needs error feedback. α = 1/⌈Q/k⌉ in expectation over the starting positions; the masks
+    of different rounds are not independent.
 
     Args:
-        keep: k, the number of coordinates kept, or a fraction of Q.
-        dtype: The type in which values are sent; "float16" and "bfloat16" as in identity.
+        keep: k, the number of coordinates to keep, or a fraction of Q.
+        dtype: The float type in which values are sent; see identity.
     """
 
     keep: int | float
@@ -52,24 +52,12 @@ class RoundRobin(BaseSparsifier):
         return FLOAT_TYPES[self.dtype].preserves
 
     def mask_key(self, seed: int, round: int) -> bytes:
-        """The key of a round's mask, in a run with this seed."""
-        of_run = run_generator(seed, Stream.ROUND_ROBIN).bytes(_RUN_BYTES)
-        return of_run + round.to_bytes(_ROUND_BYTES, "little")
+        """The mask key for one round of the run with this seed."""
+        fixed = run_generator(seed, Stream.ROUND_ROBIN).bytes(_RUN_BYTES)
+        return fixed + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:
-        return _turn(key, dimension, self.kept_count(dimension))
-
-    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        indices = self.draw_indices(len(vector), draws)
-        return self.compress_kept(len(vector), indices, vector[indices], draws)
-
-    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
-        return self.mask(dimension, draws.mask_key)
-
-    def compress_kept(
-        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
-    ) -> Payload:
-        return self._payload(dimension, indices, values, draws)
+        return _round_mask(key, dimension, self.kept_count(dimension))
 
     def delta(self, dimension: int) -> float | None:
         return None
@@ -78,9 +66,9 @@ class RoundRobin(BaseSparsifier):
         return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
 
 
-@lru_cache(maxsize=1)  # a mask serves all replies to a round, and then the change of the model
-def _turn(key: bytes, dimension: int, count: int) -> Indices:
-    """The coordinate of each cell, as docs/protocol.md defines it; ascending, read-only."""
+@lru_cache(maxsize=1)  # all replies of a round and the model update use the same mask
+def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
+    """The kept coordinate of each cell, as defined in docs/protocol.md; ascending, read-only."""
     round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
     numbers = keyed_numbers(key[:_RUN_BYTES] + bytes(_ROUND_BYTES), -(-count // 2))
     halves, mask = numbers.astype("<u8", copy=False).view("<u4"), np.empty(count, np.int64)

@@ -14,7 +14,7 @@ from comlad.compression._packing import (
     unpack_bits,
     unpack_scale,
 )
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._payload import Buffer, Indices, Payload, require_dense
 from comlad.compression._protocol import Draws, Preserved
 
 
@@ -22,9 +22,9 @@ from comlad.compression._protocol import Draws, Preserved
 class ScaledSign:
     """Scaled sign: sgn(g) times the mean magnitude (Karimireddy et al., ICML 2019, 1901.09847).
 
-    C(g) = ‖g‖₁/Q · sgn(g), where sgn(0) = 1, so that one bit per coordinate is enough.
+    C(g) = ‖g‖₁/Q · sgn(g), where sgn(0) = 1, so one bit per coordinate is enough.
     ‖C(g) − g‖² = ‖g‖² − ‖g‖₁²/Q ≤ (1 − α)‖g‖² with α = 1/Q, attained by a vector with one
-    non-zero coordinate. Biased, for methods with error feedback.
+    non-zero coordinate. Biased; needs error feedback.
     """
 
     scale_count: ClassVar[int] = 1
@@ -39,17 +39,17 @@ class ScaledSign:
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         scale = float(magnitudes.max())
-        if 0 < scale < inf:  # else zero, or not finite, which the server rejects
-            # The sum of the undivided magnitudes could overflow. Tiny ones can give the scale 0.
+        if 0 < scale < inf:  # the server rejects a non-finite scale
+            # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
             scale *= float((magnitudes / scale).mean())
         negative = (vector < 0) & (scale > 0)
         return Payload(np.take([scale, -scale], negative), pack_scales(scale) + pack_bits(negative))
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_sizes(values, indices, self.max_bytes(dimension))
-        scale, negative = unpack_scale(values, "scale"), unpack_bits(values[8:], dimension)
+        require_dense(values, indices, self.max_bytes(dimension))
+        scale, negative = unpack_scale(values, "the scale"), unpack_bits(values[8:], dimension)
         if not scale:
-            require_zeros(negative, "scale = 0")
+            require_zeros(negative, "the scale is 0")
         return Payload(np.take([scale, -scale], negative), values)
 
     def max_bytes(self, dimension: int) -> int:

@@ -1,21 +1,32 @@
-"""The base of sparsifiers: the number of kept coordinates, and the bytes of their payloads."""
+"""Base classes of the built-in sparsifiers.
 
+Sparsifiers process the vectors of many devices as one batch. Each single-vector method calls its
+batch method with a batch of one, and subclasses can override either; see `is_batched`.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from itertools import repeat
 from math import lgamma, log
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
-from comlad.compression._protocol import Draws, MaskScope
-from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
+from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
+from comlad.compression._payload import Buffer, Indices, Message, Payload, check_indices, wrong_size
+from comlad.compression._protocol import Draws, MaskScope, Sparsifier, is_batched
+from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import require
-from comlad.errors import MessageError
+
+# The indices of n vectors: a matrix of shape (n, k), or a list of n arrays such as shared masks.
+IndexRows = Indices | Sequence[Indices]
+# Stage 2 of a chain: compresses the values of a payload.
+SecondStage = Callable[[Payload, Draws], Payload]
 
 
 class BaseSparsifier:
-    """Sends `keep` values as floats, and a Rice code of indices that the server did not choose."""
+    """Sends `keep` values as floats, and Rice-coded indices unless the server chose them."""
 
     __slots__ = ()
 
@@ -30,31 +41,61 @@ class BaseSparsifier:
         return kept_count(self.keep, dimension)
 
     def check(self, dimension: int) -> None:
-        requirement = f"must be at most {dimension}, the length of the vector"
-        require(kept_count(self.keep, dimension) <= dimension, "keep", self.keep, requirement)
+        fits = kept_count(self.keep, dimension) <= dimension
+        require(fits, "keep", self.keep, f"must be at most the vector length ({dimension})")
 
-    def _payload(
-        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
-    ) -> Payload:
-        """The payload of a vector that has these values at these indices."""
-        rounded = FLOAT_TYPES[self.dtype].write(values, draws)
-        code = encode_indices(indices, dimension) if self.mask_scope == "none" else b""
-        return Payload(rounded.values, rounded.value_bytes, indices, code)
+    def _scale(self, dimension: int) -> float | None:
+        """The factor by which the kept values are multiplied, if any."""
+        return None
+
+    def _payloads(
+        self,
+        vectors: Sequence[NDArray[Any]],
+        draws: Sequence[Draws],
+        rows: Iterable[Indices],
+        second: SecondStage | None,
+    ) -> list[Payload]:
+        """Encode the coordinates of each vector that its row of indices selects."""
+        dimension, payloads = len(vectors[0]), []
+        write, scale = FLOAT_TYPES[self.dtype].write, self._scale(dimension)
+        for vector, own, indices in zip(vectors, draws, rows, strict=False):
+            payload = write(vector[indices] * scale if scale else vector[indices], own)
+            payload.indices = indices
+            payloads.append(second(payload, own) if second else payload)
+        if self.mask_scope == "none":
+            matrix = as_matrix([payload.indices for payload in payloads])
+            for payload, code in zip(payloads, encode_rows(matrix, dimension), strict=True):
+                payload.index_bytes = code
+        return payloads
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        count, floats = self.kept_count(dimension), FLOAT_TYPES[self.dtype]
-        require_sizes(values, b"", floats.size(count))
-        kept = self.read_indices(indices, dimension, mask)
-        return Payload(floats.read(values), values, kept, indices)
+        return self.read_batch([(values, indices)], dimension, [mask])[0]
+
+    def read_batch(
+        self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
+    ) -> list[Payload]:
+        floats = FLOAT_TYPES[self.dtype]
+        size = floats.size(self.kept_count(dimension))
+        for values, _ in messages:
+            if len(values) != size:
+                raise wrong_size("values", len(values), size)
+        kept = read_all_indices(self, messages, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
+        return [
+            Payload(floats.read(values), values, kept[row], code)
+            for row, (values, code) in enumerate(messages)
+        ]
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
-        if mask is None:
-            return decode_indices(indices, self.kept_count(dimension), dimension)
-        if indices:
-            raise MessageError(
-                f"{len(indices)} bytes of indices: must be none, the server has them"
-            )
-        return mask
+        return self.read_indices_batch([indices], dimension, [mask])[0]
+
+    def read_indices_batch(
+        self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
+    ) -> IndexRows:
+        if masks[0] is None:
+            return decode_rows(codes, self.kept_count(dimension), dimension)
+        if any(codes):
+            raise wrong_size("indices", max(map(len, codes)), 0)
+        return masks
 
     def max_bytes(self, dimension: int) -> int:
         values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
@@ -73,24 +114,88 @@ class BaseSparsifier:
         return subset_bits(dimension, self.kept_count(dimension)) if is_sent else 0.0
 
 
+class DataIndependentSparsifier(BaseSparsifier):
+    """A sparsifier that chooses coordinates without looking at their values.
+
+    It accesses a vector only through `len(vector)` and a single `vector[indices]`, so a caller can
+    pass an object that computes just those coordinates.
+    """
+
+    __slots__ = ()
+
+    def mask(self, dimension: int, key: bytes) -> Indices:
+        raise NotImplementedError
+
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        return self.compress_batch([vector], [draws])[0]
+
+    def compress_batch(
+        self,
+        vectors: Sequence[NDArray[Any]],
+        draws: Sequence[Draws],
+        second: SecondStage | None = None,
+    ) -> list[Payload]:
+        dimension = len(vectors[0])
+        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self, "draw_indices"):
+            # Lazily, because a device must quantize its values before the next device draws.
+            rows = (self.draw_indices(dimension, own) for own in draws)
+            return self._payloads(vectors, draws, rows, second)
+        return self._payloads(vectors, draws, self.draw_indices_batch(dimension, draws), second)
+
+    def compress_kept(
+        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
+    ) -> Payload:
+        vector = np.zeros(dimension, values.dtype)
+        vector[indices] = values
+        return self._payloads([vector], [draws], [indices], None)[0]
+
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        """The indices of the kept coordinates, ascending."""
+        return self.draw_indices_batch(dimension, [draws])[0]
+
+    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> IndexRows:
+        return [self.mask(dimension, own.mask_key) for own in draws]
+
+
+def read_all_indices(
+    sparsifier: Sparsifier,
+    messages: Sequence[Message],
+    dimension: int,
+    masks: Sequence[Indices | None],
+) -> IndexRows:
+    """Decode and check the indices of each message."""
+    codes = [code for _, code in messages]
+    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
+        return sparsifier.read_indices_batch(codes, dimension, masks)
+    rows = list(map(sparsifier.read_indices, codes, repeat(dimension), masks))
+    for indices in rows:
+        check_indices(indices, sparsifier.kept_count(dimension), dimension)
+    return rows
+
+
+def as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
+    """Stack rows of equal length. A single row, which may be very long, is not copied."""
+    return np.asarray(rows[0])[None] if len(rows) == 1 else np.array(rows)
+
+
 def check_keep(keep: int | float) -> None:
-    """Raise ConfigError unless `keep` is a positive integer or a fraction up to 1."""
+    """Raise ConfigError unless `keep` is a positive integer or a fraction of at most 1."""
     if isinstance(keep, int):
-        require(keep >= 1, "keep", keep, "must be at least 1 coordinate")
+        require(keep >= 1, "keep", keep, "must be at least 1")
     else:
-        requirement = "must be a fraction between 0 and 1, or a whole number of coordinates"
-        require(0 < keep <= 1, "keep", keep, requirement)
+        hint = "use an integer for a number of coordinates"
+        require(0 < keep <= 1, "keep", keep, "must be a fraction above 0 and at most 1", hint)
 
 
-@lru_cache(typed=True)  # asked for with every vector; 1 is one coordinate, and 1.0 all
+@lru_cache(typed=True)  # typed: keep = 1 is one coordinate, but keep = 1.0 is all of them
 def kept_count(keep: int | float, dimension: int) -> int:
-    """Number of kept coordinates of a vector of length Q."""
+    """The number of kept coordinates of a vector of length Q."""
     if isinstance(keep, int):
         return keep
     return max(1, round(keep * dimension))
 
 
 def subset_bits(dimension: int, kept: int) -> float:
-    """Entropy of a uniformly drawn subset, log₂ of the number of subsets."""
+    """The entropy of a uniformly random subset: log₂ of the number of subsets."""
     whole, part, rest = (lgamma(count + 1) for count in (dimension, kept, dimension - kept))
     return (whole - part - rest) / log(2)

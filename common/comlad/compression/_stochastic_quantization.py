@@ -15,29 +15,27 @@ from comlad.compression._packing import (
     unpack_bits,
     unpack_scale,
 )
-from comlad.compression._payload import Buffer, Indices, Payload, require_sizes
+from comlad.compression._payload import Buffer, Indices, Payload, malformed, require_dense
 from comlad.compression._protocol import Draws, alpha_from_delta
 from comlad.config import require
-from comlad.errors import MessageError
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class StochasticQuantization:
-    """Stochastic quantization to two levels, one bit a coordinate (LAD, Section V).
+    """Stochastic quantization to two levels, one bit per coordinate (LAD, Section V).
 
-    g_q becomes b with probability (g_q − a)/(b − a), else a. With a = min g and b = max g it
-    is unbiased, and E‖C(g) − g‖² = Σ (b − g_q)(g_q − a) ≤ (Q/2 − 1) ‖g‖², since
+    g_q becomes b with probability (g_q − a)/(b − a), and a otherwise. With a = min g and
+    b = max g it is unbiased, and E‖C(g) − g‖² = Σ (b − g_q)(g_q − a) ≤ (Q/2 − 1) ‖g‖², since
     (b − g_q)(g_q − a) ≤ ((b − a)/2)² ≤ (a² + b²)/2 for each of the other Q − 2 coordinates.
     The bound is attained by one −1, one 1 and zeros. If a = b the vector is sent exactly.
 
-    A fixed range is no compressor in the sense of the paper's Definition 2: coordinates
-    outside it are clipped, and g = 0 has the error −Q a b, so that no finite δ exists.
+    With a fixed range, this is not a compressor in the sense of the paper's Definition 2.
+    Coordinates outside the range are clipped, and g = 0 has the error −Q a b, so δ is infinite.
 
     Args:
-        range: The levels: "data", the smallest and the largest coordinate of each vector; or
-            a fixed [a, b].
+        range: The two levels: "data" for the minimum and maximum of each vector, or a fixed [a, b].
     """
 
     scale_count: ClassVar[int] = 2
@@ -46,23 +44,23 @@ class StochasticQuantization:
 
     def __post_init__(self) -> None:
         if self.range != "data":
-            requirement = 'must be "data" or two finite numbers, the lower one first'
+            requirement = 'must be "data" or two finite numbers in ascending order'
             ascending = len(self.range) == 2 and self.range[0] < self.range[1]
             require(ascending and all(map(isfinite, self.range)), "range", self.range, requirement)
 
     def check(self, dimension: int) -> None:
-        """Accept every length, and warn of a fixed range."""
+        """Accept every length, and warn about a fixed range."""
         if self.range != "data":
             logger.warning(
-                "stochastic-quantization with the fixed range %s clips coordinates outside it and "
-                "has no finite δ: it is not a compressor in the sense of LAD's Definition 2",
+                "stochastic-quantization clips coordinates outside the fixed range %s, so it is "
+                'biased and has no variance bound δ; use range = "data" to avoid this',
                 list(self.range),
             )
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         low, high = float(vector.min()), float(vector.max())
         if not (isfinite(low) and isfinite(high)):
-            low = high = nan  # which the server rejects
+            low = high = nan  # the server rejects NaN
         elif self.range != "data":
             low, high = self.range
             vector = vector.clip(low, high)
@@ -75,14 +73,14 @@ class StochasticQuantization:
         return Payload(np.take([low, high], upper), pack_scales(low, high) + pack_bits(upper))
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_sizes(values, indices, self.max_bytes(dimension))
-        low = unpack_scale(values, "low", least=-inf)
-        high = unpack_scale(values[8:16], "high", least=low)
+        require_dense(values, indices, self.max_bytes(dimension))
+        low = unpack_scale(values, "the lower level", least=-inf)
+        high = unpack_scale(values[8:16], "the upper level", least=low)
         if self.range not in ("data", (low, high)):
-            raise MessageError(f"the range {[low, high]}: must be {list(self.range)}")
+            raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
         upper = unpack_bits(values[16:], dimension)
         if low == high:
-            require_zeros(upper, "high = low")
+            require_zeros(upper, "both levels are equal")
         return Payload(np.take([low, high], upper), values)
 
     def max_bytes(self, dimension: int) -> int:

@@ -1,5 +1,6 @@
 """Top-k sparsification."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +11,13 @@ from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
 from comlad.compression._payload import Indices, Payload
 from comlad.compression._protocol import Draws, Preserved
-from comlad.compression._sparsity import BaseSparsifier, check_keep
+from comlad.compression._sparsity import (
+    BaseSparsifier,
+    IndexRows,
+    SecondStage,
+    as_matrix,
+    check_keep,
+)
 from comlad.config import require
 from comlad.errors import MessageError
 
@@ -22,19 +29,19 @@ _SHORT = 300
 class TopK(BaseSparsifier):
     """Top-k: the k coordinates of largest magnitude (Stich et al., NeurIPS 2018, 1809.07599).
 
-    ‖C(g) − g‖² ≤ (1 − k/Q) ‖g‖², with equality where all magnitudes are equal: α = k/Q.
-    Biased, for methods with error feedback. Of equal magnitudes the lowest index is kept.
-    NaN counts as the largest magnitude, so that the server sees and rejects it. The indices
-    are sent in a Rice code.
+    ‖C(g) − g‖² ≤ (1 − k/Q) ‖g‖², with equality if all magnitudes are equal, so α = k/Q.
+    Biased; needs error feedback. Ties go to the lowest index. NaN counts as the largest
+    magnitude, so that the server sees and rejects it. The indices are sent Rice-coded.
 
     With `chunk`, each chunk of the vector keeps its share of k, rounded up or down, as in
-    SparseLoCo (arXiv 2508.15706, chunks of 4,096). No layer is then left out for its small
-    values, and α is the smallest fraction that a chunk keeps. The server rejects other shares.
+    SparseLoCo (arXiv 2508.15706, chunks of 4,096). Layers with small values are then still
+    updated, and α is the smallest fraction that any chunk keeps. The server rejects an update
+    whose indices are distributed differently.
 
     Args:
-        keep: k, the number of coordinates kept, or a fraction of Q.
-        dtype: The type in which values are sent; "float16" and "bfloat16" as in identity.
-        chunk: The length of a chunk (default: the whole vector).
+        keep: k, the number of coordinates to keep, or a fraction of Q.
+        dtype: The float type in which values are sent; see identity.
+        chunk: The number of coordinates per chunk (default: the whole vector).
     """
 
     keep: int | float
@@ -51,33 +58,41 @@ class TopK(BaseSparsifier):
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
-        requirement = f"must be at least one coordinate for each chunk of {self.chunk}"
+        requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
         require(bool(self._chunks(dimension)[1].all()), "keep", self.keep, requirement)
 
-    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        dimension = len(vector)
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        return self.compress_batch([vector], [draws])[0]
+
+    def compress_batch(
+        self,
+        vectors: Sequence[NDArray[Any]],
+        draws: Sequence[Draws],
+        second: SecondStage | None = None,
+    ) -> list[Payload]:
+        dimension = len(vectors[0])
         if self.chunk is None:
-            keys = -np.abs(vector)
+            keys = -np.abs(as_matrix(vectors))
             keys[np.isnan(keys)] = -np.inf
             indices = smallest_indices(keys, self.kept_count(dimension))
         else:
             _, counts = self._chunks(dimension)
-            parts = [
-                start + _largest_of_rows(rows, counts[start // self.chunk :][: len(rows)])
-                for start, rows in chunk_rows(vector, self.chunk)
-            ]
-            indices = np.concatenate(parts)
-        return self._payload(dimension, indices, vector[indices], draws)
+            indices = [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
+        return self._payloads(vectors, draws, indices, second)
 
-    def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
-        kept = BaseSparsifier.read_indices(self, indices, dimension, mask)
+    def read_indices_batch(
+        self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
+    ) -> IndexRows:
+        rows = BaseSparsifier.read_indices_batch(self, codes, dimension, masks)
         if self.chunk is not None:
             bounds, counts = self._chunks(dimension)
-            found = np.diff(np.searchsorted(kept, bounds))
-            if (wrong := found != counts).any():
-                at = wrong.argmax()
-                raise MessageError(f"{found[at]} indices in chunk {at}: must be {counts[at]}")
-        return kept
+            for kept in rows:
+                found = np.diff(np.searchsorted(kept, bounds))
+                if (wrong := found != counts).any():
+                    at = wrong.argmax()
+                    message = f"expected {counts[at]} indices in chunk {at}, but got {found[at]}"
+                    raise MessageError(message, key="indices")
+        return rows
 
     def delta(self, dimension: int) -> float | None:
         return None
@@ -87,15 +102,23 @@ class TopK(BaseSparsifier):
         return float((counts / np.diff(bounds)).min()) * (1 - FLOAT_TYPES[self.dtype].delta)
 
     def _chunks(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
-        """The first index of each chunk followed by Q, and the number that each chunk keeps."""
+        """The chunk boundaries from 0 to Q, and the number of coordinates kept per chunk."""
         length = min(self.chunk or dimension, dimension)
         bounds = np.append(np.arange(0, dimension, length), dimension)
         return bounds, np.diff(bounds * self.kept_count(dimension) // dimension)
 
 
+def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int64]) -> Indices:
+    blocks = [
+        start + _largest_of_rows(rows, counts[start // chunk :][: len(rows)])
+        for start, rows in chunk_rows(vector, chunk)
+    ]
+    return np.concatenate(blocks)
+
+
 def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
-    """Flat indices of the largest magnitudes of each row, ascending; of equal ones the first."""
-    keys = np.abs(rows).view(f"i{rows.itemsize}")  # in the same order, with NaN above all
+    """The flat indices of each row's largest magnitudes, ascending; ties go to the lowest index."""
+    keys = np.abs(rows).view(f"i{rows.itemsize}")  # same order as the floats, with NaN on top
     most = int(counts.max())
     largest = np.sort(np.partition(keys, -most, axis=1)[:, -most:], axis=1)
     limits = largest[np.arange(len(rows)), -counts][:, None]
@@ -106,10 +129,14 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     return np.flatnonzero(chosen)
 
 
-def smallest_indices(keys: NDArray[np.float64], count: int) -> NDArray[np.int64]:
-    """Indices of the `count` smallest keys, ascending; of equal keys the first. Without NaN."""
-    if len(keys) <= _SHORT:
-        return np.sort(keys.argsort(kind="stable")[:count])
+def smallest_indices(keys: NDArray[Any], count: int) -> IndexRows:
+    """The indices of each row's `count` smallest keys, ascending; ties go to the lowest index."""
+    if keys.shape[1] <= _SHORT:
+        return np.sort(keys.argsort(kind="stable")[:, :count])
+    return [_smallest_of_many(row, count) for row in keys]
+
+
+def _smallest_of_many(keys: NDArray[Any], count: int) -> Indices:
     threshold = np.partition(keys, count - 1)[count - 1]
     chosen = keys < threshold
     equal = np.flatnonzero(keys == threshold)

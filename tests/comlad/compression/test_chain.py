@@ -2,6 +2,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.compression import (
@@ -18,15 +19,13 @@ from comlad.compression import (
     chain_stages,
     mask_scope,
 )
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import MessageError
 
 COMMON = RandomSparsification(3, index="common", dtype="float64")
 
 
-def refusal(*tables: dict[str, Any]) -> str:
-    with pytest.raises(ConfigError) as caught:
-        chain_compressors([COMPRESSORS.read(table) for table in tables])
-    return str(caught.value)
+def chain_of(*tables: dict[str, Any]) -> None:
+    chain_compressors([COMPRESSORS.read(table) for table in tables])
 
 
 def test_compresses_the_kept_values() -> None:
@@ -148,60 +147,45 @@ class TestTheory:
         assert Chain(COMMON, Qsgd(3)).payload_bits(100) == 64 + 3 * 3
 
 
-class TestRefuses:
-    def test_a_quantizer_as_stage_1(self) -> None:
-        message = refusal({"kind": "qsgd", "levels": 4}, {"kind": "top-k", "keep": 3})
-
-        assert message == (
-            "[[compressor]] stage 1 kind = 'qsgd': must be a sparsifier, such as "
-            "random-sparsification or top-k"
-        )
-
-    def test_identity_as_stage_1(self) -> None:
-        message = refusal({"kind": "identity"}, {"kind": "terngrad"})
-
-        assert message.startswith("[[compressor]] stage 1 kind = 'identity': must be a sparsifier")
+class TestRejects:
+    @pytest.mark.parametrize("first", ["terngrad", "identity"])
+    def test_a_quantizer_as_stage_1(self, first: str) -> None:
+        with raises("conflict", "compressor.kind"):
+            chain_of({"kind": first}, {"kind": "terngrad"})
 
     @pytest.mark.parametrize("index", ["auto", "common"])
     def test_two_sparsifiers(self, index: str) -> None:
-        message = refusal(
-            {"kind": "top-k", "keep": 5},
-            {"kind": "random-sparsification", "keep": 3, "index": index},
-        )
+        second = {"kind": "random-sparsification", "keep": 3, "index": index}
 
-        assert message.startswith("[[compressor]] stage 2 kind = 'random-sparsification': ")
-        assert "not a second sparsifier" in message
+        with raises("conflict", "compressor.kind"):
+            chain_of({"kind": "top-k", "keep": 5}, second)
 
-    @pytest.mark.parametrize("values", ["float16", "bfloat16"])
+    @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
     @pytest.mark.parametrize("kind", ["top-k", "random-sparsification"])
-    def test_two_byte_values_in_stage_1(self, kind: str, values: str) -> None:
-        message = refusal({"kind": kind, "keep": 5, "dtype": values}, {"kind": "terngrad"})
-
-        assert message == (
-            f"[[compressor]] stage 1 values = {values!r}: must be float64 or float32, "
-            "since stage 2 determines the sent values"
-        )
+    def test_two_byte_values_in_stage_1(self, kind: str, dtype: str) -> None:
+        with raises("conflict", "compressor.dtype"):
+            chain_of({"kind": kind, "keep": 5, "dtype": dtype}, {"kind": "terngrad"})
 
     @pytest.mark.parametrize("count", [0, 3])
-    def test_another_number_of_stages(self, count: int) -> None:
-        message = refusal(*[{"kind": "terngrad"}] * count)
-
-        assert message.startswith(f"[[compressor]] = {['terngrad'] * count}: ")
-        assert "must be one compressor, or two" in message
+    def test_a_wrong_number_of_stages(self, count: int) -> None:
+        with raises("invalid-value", "compressor"):
+            chain_of(*[{"kind": "terngrad"}] * count)
 
     def test_keeping_more_coordinates_than_there_are(self) -> None:
-        with pytest.raises(ConfigError, match=r"^stage 1 keep = 7: must be at most 6, the length"):
+        with raises("invalid-value", "keep") as caught:
             Chain(TopK(7), Qsgd(1)).check(6)
 
-    def test_payloads_with_another_range(self) -> None:
+        assert "stage 1" in str(caught.value)
+
+    def test_payloads_with_a_different_range(self) -> None:
         chain = Chain(TopK(2), StochasticQuantization((-1.0, 1.0)))
         other = Chain(TopK(2), StochasticQuantization()).compress(np.arange(6.0), draws())
 
-        with pytest.raises(MessageError, match=r"^the range \[4.0, 5.0\]: must be \[-1.0, 1.0\]$"):
+        with raises("invalid-value", "values", MessageError):
             chain.read(other.value_bytes, other.index_bytes, 6, None)
 
 
-def test_one_compressor_stays_itself() -> None:
+def test_one_compressor_is_not_wrapped() -> None:
     assert chain_compressors([Qsgd(4)]) == Qsgd(4)
     assert chain_stages(Qsgd(4)) == (Qsgd(4),)
     assert chain_stages(chain_compressors([TopK(3), Qsgd(4)])) == (TopK(3), Qsgd(4))

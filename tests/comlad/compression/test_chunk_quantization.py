@@ -1,15 +1,16 @@
-"""Quantization by chunks: its format, its error, and the bits of chains with it."""
+"""Chunk quantization: its wire format, its error, and the size of chains that use it."""
 
 from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import draws, fresh_rng
 
 from comlad.audit._comparison import could_give
 from comlad.compression import Chain, ChunkQuantization, RoundRobin, TopK, keep_for_bits
 from comlad.compression._packing import unpack_codes
-from comlad.errors import MessageError
+from comlad.errors import ErrorCode, MessageError
 
 every_width = pytest.mark.parametrize("bits", [1, 2, 4, 8])
 
@@ -62,22 +63,22 @@ def test_is_contractive_and_passes_audits(bits: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "reason"),
+    ("data", "code"),
     [
-        ("807f004000", "inf as a scale: must be finite"),
-        ("803fc07f00", "nan as a scale: must be finite"),
-        ("80bf004000", "-1.0 as a scale: must have no sign"),
-        ("803f004040", "unused bits"),
+        ("807f004000", "not-finite"),
+        ("803fc07f00", "not-finite"),
+        ("80bf004000", "invalid-value"),
+        ("803f004040", "invalid-value"),  # non-zero padding
     ],
 )
-def test_rejects_hostile_bytes(data: str, reason: str) -> None:
-    with pytest.raises(MessageError, match=reason):
+def test_rejects_hostile_bytes(data: str, code: ErrorCode) -> None:
+    with raises(code, "values", MessageError):
         ChunkQuantization(2).read(bytes.fromhex(data), b"", 3, None)
 
 
 @pytest.mark.parametrize("bits", [0.05, 0.156, 1.0])
 @pytest.mark.parametrize("sparsifier", [RoundRobin, lambda keep: TopK(keep, chunk=4096)])
-def test_keep_for_bits_gives_so_many_bits(sparsifier: Any, bits: float) -> None:
+def test_keep_for_bits_meets_the_bit_budget(sparsifier: Any, bits: float) -> None:
     vector, values = fresh_rng().normal(size=200_000), ChunkQuantization(2)
 
     keep = keep_for_bits(bits, Chain(sparsifier(1), values))

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -29,7 +30,7 @@ from comlad.compression import (
     preserved_structure,
 )
 from comlad.engine import Replies
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import MessageError
 
 Tables = Sequence[dict[str, Any]]
 
@@ -90,7 +91,7 @@ def vector(dimension: int = Q) -> NDArray[np.float64]:
 
 
 def read(compressor: Compressor, payload: Payload, dimension: int = Q) -> Payload:
-    """What the server reads from the bytes of a payload."""
+    """Decode a payload's bytes, as the server does."""
     mask = mask_for(compressor, dimension, KEY)
     return compressor.read(bytes(payload.value_bytes), payload.index_bytes, dimension, mask)
 
@@ -112,7 +113,7 @@ class TestEveryCompressor:
                 assert arrived.values.tobytes() == payload.values.tobytes()
                 assert dense(arrived, length).tobytes() == dense(payload, length).tobytes()
 
-    def test_has_the_bytes_of_the_theory(self, tables: Tables) -> None:
+    def test_size_matches_payload_bits(self, tables: Tables) -> None:
         compressor = made(tables)
         assert isinstance(compressor, HasErrorBounds)
         first = chain_stages(compressor)[0]
@@ -165,11 +166,12 @@ class TestEveryCompressor:
         values, indices = bytes(payload.value_bytes), payload.index_bytes
 
         for wrong in (b"", values[:-1], values + b"\0", values * 2):
-            with pytest.raises(MessageError, match=f"bytes of values: must be {len(values)}$"):
+            with raises("wrong-size", "values", MessageError):
                 read(compressor, replace(payload, value_bytes=wrong))
         for wrong in {b"", indices[:-1], indices + b"\0", indices + b"\1"} - {indices}:
-            with pytest.raises(MessageError, match=r"indices|Rice code"):
+            with pytest.raises(MessageError) as caught:
                 read(compressor, replace(payload, index_bytes=wrong))
+            assert caught.value.key == "indices"
 
     def test_configuration_round_trip(self, tables: Tables) -> None:
         compressor = made(tables)
@@ -216,7 +218,7 @@ class TestEveryCompressor:
             with np.errstate(over="ignore", invalid="ignore"):
                 payload = made(tables).compress(np.full(6, bad), draws())
 
-            with pytest.raises(MessageError, match=r"must be finite$"):
+            with raises("not-finite", error=MessageError):
                 replies.accept(0, payload.value_bytes, payload.index_bytes)
 
 
@@ -225,7 +227,5 @@ class TestEveryCompressor:
 def test_rejects_keep_above_the_dimension(kind: str, keep: int) -> None:
     compressor = COMPRESSORS.read({"kind": kind, "keep": keep})
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("invalid-value", "keep"):
         compressor.check(Q)
-
-    assert str(caught.value) == f"keep = {keep}: must be at most 12, the length of the vector"

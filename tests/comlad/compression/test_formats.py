@@ -1,10 +1,11 @@
-"""The bytes of values, as docs/protocol.md defines them: examples, and what is rejected."""
+"""Valid and invalid encodings of values, as defined in docs/protocol.md."""
 
 import struct
 from math import inf, nan
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.compression import (
     Compressor,
@@ -15,7 +16,7 @@ from comlad.compression import (
     StochasticQuantization,
     TernGrad,
 )
-from comlad.errors import MessageError
+from comlad.errors import ErrorCode, MessageError
 
 HALF, BRAIN, TWO = Identity("float16"), Identity("bfloat16"), StochasticQuantization()
 
@@ -44,38 +45,38 @@ VALID: list[tuple[Compressor, bytes, list[float]]] = [
     (Natural("float64"), data("fff3bf0004"), [1, -1, 2]),
     (ScaledSign(), data("05", 2), [-2, 2, -2]),
 ]
-INVALID: list[tuple[Compressor, bytes, str]] = [
-    (HALF, halves("0074 007c 0000", -14), "inf as a value: must be finite"),
-    (HALF, halves("0074 0000 01fc", -14), "nan as a value: must be finite"),
-    (HALF, halves("0074 0080 0000", -14), "-0 as a code: zero must have no sign"),
-    (HALF, halves("0074 0000 0000", -1051), "-1051 as exponent: must be -1050 to 1008"),
-    (HALF, halves("0074 0000 0000", 1009), "1009 as exponent"),
-    (HALF, halves("0000 0000 0000", 1), "1 as exponent of zeros only: must be 0"),
-    (HALF, halves("ff73 0000 0000", 1008), "16376.0 as the largest magnitude: must be from"),
-    (HALF, halves("0000 01f8 0000", -1050), "32800.0 as the largest magnitude"),
-    (BRAIN, data("0080 0000 0000"), "-0 as a code"),
-    (TWO, data("05", nan, 2), "nan as low: must be finite"),
-    (TWO, data("00", -1, inf), "inf as high: must be finite"),
-    (TWO, data("05", 2, -1), "-1.0 as high: must be at least 2.0"),
-    (TWO, data("05", -0.0, 2), "-0 as low: zero must have no sign"),
-    (TWO, data("0d", -1, 2), "unused bits in the last byte: must be 0"),
-    (TWO, data("05", 2, 2), "codes that are not 0 where high = low: must be 0"),
-    (StochasticQuantization((-1.0, 2.0)), data("05", -1, 9), "the range [-1.0, 9.0]: must be [-1"),
-    (Qsgd(3), data("3300", -2), "-2.0 as norm: must be at least 0"),
-    (Qsgd(3), data("3302", 2), "unused bits"),
-    (Qsgd(2), data("3300", 2), "3 of 2 levels: must be at most as many"),
-    (Qsgd(3), data("0400", 2), "-0 as a code"),
-    (Qsgd(3), data("3300", 0), "codes that are not 0 where norm = 0"),
-    (TernGrad(), data("0b", -2), "-2.0 as scale: must be at least 0"),
-    (TernGrad(), data("26", 2), "unused digits in the last byte: must be 0"),
-    (TernGrad(), data("f3", 2), "243 as five digits: must be less than 243"),
-    (TernGrad(), data("0b", 0), "codes that are not 0 where scale = 0"),
-    (Natural(), data("00000008"), "unused bits"),
-    (Natural(), data("00010000"), "-0 as a code"),
-    (Natural("float64"), data("0008000000"), "-0 as a code"),
-    (ScaledSign(), data("05", -2), "-2.0 as scale: must be at least 0"),
-    (ScaledSign(), data("85", 2), "unused bits"),
-    (ScaledSign(), data("05", 0), "codes that are not 0 where scale = 0"),
+INVALID: list[tuple[Compressor, bytes, ErrorCode]] = [
+    (HALF, halves("0074 007c 0000", -14), "not-finite"),
+    (HALF, halves("0074 0000 01fc", -14), "not-finite"),
+    (HALF, halves("0074 0080 0000", -14), "invalid-value"),  # negative zero
+    (HALF, halves("0074 0000 0000", -1051), "invalid-value"),  # exponent out of range
+    (HALF, halves("0074 0000 0000", 1009), "invalid-value"),  # exponent out of range
+    (HALF, halves("0000 0000 0000", 1), "invalid-value"),  # non-zero exponent of a zero vector
+    (HALF, halves("ff73 0000 0000", 1008), "invalid-value"),  # not normalized
+    (HALF, halves("0000 01f8 0000", -1050), "invalid-value"),  # not normalized
+    (BRAIN, data("0080 0000 0000"), "invalid-value"),  # negative zero
+    (TWO, data("05", nan, 2), "not-finite"),
+    (TWO, data("00", -1, inf), "not-finite"),
+    (TWO, data("05", 2, -1), "invalid-value"),  # levels out of order
+    (TWO, data("05", -0.0, 2), "invalid-value"),  # negative zero
+    (TWO, data("0d", -1, 2), "invalid-value"),  # non-zero padding
+    (TWO, data("05", 2, 2), "invalid-value"),  # non-zero codes for a single level
+    (StochasticQuantization((-1.0, 2.0)), data("05", -1, 9), "invalid-value"),  # different range
+    (Qsgd(3), data("3300", -2), "invalid-value"),  # negative scale
+    (Qsgd(3), data("3302", 2), "invalid-value"),  # non-zero padding
+    (Qsgd(2), data("3300", 2), "invalid-value"),  # level too high
+    (Qsgd(3), data("0400", 2), "invalid-value"),  # negative zero
+    (Qsgd(3), data("3300", 0), "invalid-value"),  # non-zero codes for a single level
+    (TernGrad(), data("0b", -2), "invalid-value"),  # negative scale
+    (TernGrad(), data("26", 2), "invalid-value"),  # non-zero padding
+    (TernGrad(), data("f3", 2), "invalid-value"),  # not five base-3 digits
+    (TernGrad(), data("0b", 0), "invalid-value"),  # non-zero codes for a single level
+    (Natural(), data("00000008"), "invalid-value"),  # non-zero padding
+    (Natural(), data("00010000"), "invalid-value"),  # negative zero
+    (Natural("float64"), data("0008000000"), "invalid-value"),  # negative zero
+    (ScaledSign(), data("05", -2), "invalid-value"),  # negative scale
+    (ScaledSign(), data("85", 2), "invalid-value"),  # non-zero padding
+    (ScaledSign(), data("05", 0), "invalid-value"),  # non-zero codes for a single level
 ]
 
 
@@ -87,9 +88,7 @@ def test_reads_three_values(compressor: Compressor, values: bytes, expected: lis
     assert not np.signbit(read[read == 0]).any()
 
 
-@pytest.mark.parametrize(("compressor", "values", "reason"), INVALID)
-def test_rejects_other_encodings(compressor: Compressor, values: bytes, reason: str) -> None:
-    with pytest.raises(MessageError) as caught:
+@pytest.mark.parametrize(("compressor", "values", "code"), INVALID)
+def test_rejects_invalid_encodings(compressor: Compressor, values: bytes, code: ErrorCode) -> None:
+    with raises(code, "values", MessageError):
         compressor.read(values, b"", 3, None)
-
-    assert str(caught.value).startswith(reason)

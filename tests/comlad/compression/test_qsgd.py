@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import dense, draws, fresh_rng
 
 from comlad.compression import Payload, Qsgd
-from comlad.errors import ConfigError
 
 
 def norm_of(payload: Payload) -> float:
@@ -57,7 +57,7 @@ def test_norm_is_not_finite_if_the_vector_has_none(vector: list[float], norm: fl
 
 @pytest.mark.parametrize("levels", [0, -1, 65_536])
 def test_rejects_invalid_levels(levels: int) -> None:
-    with pytest.raises(ConfigError, match=r"^levels = .*: must be from 1 to 65535$"):
+    with raises("invalid-value", "levels"):
         Qsgd(levels)
 
 

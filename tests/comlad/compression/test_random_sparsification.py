@@ -3,10 +3,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.compression import Draws, RandomSparsification, mask_scope
-from comlad.errors import ConfigError
 
 VECTOR = np.array([3.0, -1.0, 0.5, 10.0, 0.0, -7.0, 2.0, 2.0])
 DRAWS = 6000
@@ -26,7 +26,7 @@ def test_keep_is_a_number_or_a_fraction(keep: float, dimension: int, kept: int) 
 
 @pytest.mark.parametrize("keep", [0, -1, 0.0, -0.5, 1.5, float("nan"), float("inf")])
 def test_rejects_an_invalid_keep(keep: float) -> None:
-    with pytest.raises(ConfigError, match=r"^keep = .*: must be (at least 1|a fraction between)"):
+    with raises("invalid-value", "keep"):
         RandomSparsification(keep)
 
 
@@ -190,14 +190,14 @@ class TestCommonMask:
     def test_rejects_parts_that_do_not_divide(self, keep: int, parts: int) -> None:
         compressor = RandomSparsification(keep, index="common", parts=parts)
 
-        with pytest.raises(ConfigError, match=rf"^parts = {parts}: must divide 12, the length of"):
+        with raises("invalid-value", "parts"):
             compressor.check(12)
 
     @pytest.mark.parametrize(
         ("index", "parts"), [("common", 0), ("common", -1), ("auto", 2), ("seeded", 2)]
     )
     def test_rejects_parts_without_a_common_mask(self, index: Any, parts: int) -> None:
-        with pytest.raises(ConfigError, match=rf"^parts = {parts}: must be 1, or more if index"):
+        with raises("conflict" if parts > 1 else "invalid-value", "parts"):
             RandomSparsification(3, index=index, parts=parts)
 
     def test_is_one_linear_map(self) -> None:

@@ -1,4 +1,4 @@
-"""The Rice code of indices: its bytes, their number, and what is rejected."""
+"""The Rice code of indices: its encoding, its size, and invalid codes."""
 
 from contextlib import suppress
 from itertools import pairwise, product
@@ -15,7 +15,7 @@ from comlad.errors import MessageError
 
 
 def code_by_hand(indices: list[int], dimension: int) -> bytes:
-    """As docs/protocol.md defines it."""
+    """The Rice code as defined in docs/protocol.md."""
     width = rice_parameter(dimension, len(indices))
     gaps = [index - before - 1 for before, index in pairwise([-1, *indices])]
     bits = [gap >> place & 1 for gap in gaps for place in range(width)]

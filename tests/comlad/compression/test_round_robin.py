@@ -1,4 +1,4 @@
-"""The common mask in which coordinates take turns."""
+"""Round-robin sparsification."""
 
 from math import ceil
 
@@ -13,7 +13,7 @@ from comlad.session import simulate
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])
-def test_every_coordinate_has_its_turn(length: int, count: int) -> None:
+def test_keeps_every_coordinate_once_per_cycle(length: int, count: int) -> None:
     turns = RoundRobin(count)
 
     masks = [turns.mask(length, turns.mask_key(1, 5 + t)) for t in range(ceil(length / count))]
@@ -32,7 +32,7 @@ def test_keeps_the_coordinates_that_the_protocol_defines() -> None:
     assert mask.tolist() == [c[j] + (h[j] // 2 + 9) % (c[j + 1] - c[j]) for j in range(7)]
 
 
-def test_a_run_changes_other_coordinates_in_each_round() -> None:
+def test_a_run_changes_different_coordinates_in_each_round() -> None:
     prepared = small(compressor={"kind": "round-robin", "keep": 2}, estimator={"kind": "ef14"})
 
     assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]

@@ -2,10 +2,10 @@ import logging
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import dense, draws, fresh_rng
 
 from comlad.compression import StochasticQuantization
-from comlad.errors import ConfigError
 
 FIXED = StochasticQuantization((-1.0, 2.0))
 
@@ -98,11 +98,11 @@ class TestFixedRange:
 
         (message,) = caplog.messages
         assert "[-1.0, 2.0]" in message
-        assert "Definition 2" in message
+        assert 'range = "data"' in message
 
     @pytest.mark.parametrize(
         "range", [(), (1.0,), (1.0, 1.0), (2.0, 1.0), (0.0, np.inf), (np.nan, 1.0), (0.0, 1.0, 2.0)]
     )
     def test_rejects_an_invalid_range(self, range: tuple[float, ...]) -> None:
-        with pytest.raises(ConfigError, match=r'^range = .*: must be "data" or two finite numbers'):
+        with raises("invalid-value", "range"):
             StochasticQuantization(range)

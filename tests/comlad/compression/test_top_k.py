@@ -1,12 +1,13 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import dense, draws, fresh_rng, kept_indices, repeatable
 
 from comlad.compression import TopK
 from comlad.compression._top_k import smallest_indices
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import MessageError
 
 
 def test_keeps_the_largest_magnitudes() -> None:
@@ -73,7 +74,7 @@ def test_is_biased() -> None:
 
 @pytest.mark.parametrize("keep", [0, 0.0, 1.5])
 def test_rejects_an_invalid_keep(keep: float) -> None:
-    with pytest.raises(ConfigError, match=r"^keep = "):
+    with raises("invalid-value", "keep"):
         TopK(keep)
 
 
@@ -88,15 +89,13 @@ def test_smallest_indices_agree_with_a_stable_sort(
 ) -> None:
     count = data.draw(st.integers(1, len(numbers)))
 
-    indices = smallest_indices(np.array(numbers), count)
+    (indices,) = smallest_indices(np.array([numbers]), count)
 
     assert indices.tolist() == sorted(sorted(range(len(numbers)), key=numbers.__getitem__)[:count])
 
 
 @pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (70_001, 4096)])
-def test_keeps_the_largest_of_each_chunk_and_the_first_of_equal_ones(
-    length: int, chunk: int
-) -> None:
+def test_keeps_the_largest_of_each_chunk_and_breaks_ties_by_index(length: int, chunk: int) -> None:
     vector, count = np.random.default_rng(0).integers(-9, 10, length).astype(float), length // 3
 
     kept = TopK(count, chunk=chunk).compress(vector, draws()).indices
@@ -112,10 +111,10 @@ def test_keeps_the_largest_of_each_chunk_and_the_first_of_equal_ones(
 def test_rejects_more_than_the_share_of_a_chunk() -> None:
     crowded = TopK(2).compress(np.arange(8.0), draws())
 
-    with pytest.raises(MessageError, match="0 indices in chunk 0: must be 1"):
+    with raises("invalid-value", "indices", MessageError):
         TopK(2, chunk=4).read(crowded.value_bytes, crowded.index_bytes, 8, None)
 
 
 def test_refuses_chunks_that_would_never_be_sent() -> None:
-    with pytest.raises(ConfigError, match="keep = 2: must be at least one coordinate for each"):
+    with raises("invalid-value", "keep"):
         TopK(2, chunk=4).check(12)

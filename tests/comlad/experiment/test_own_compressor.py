@@ -40,7 +40,7 @@ def test_is_used_if_it_derives_from_identity(monkeypatch: pytest.MonkeyPatch) ->
     ("fields", "reason"),
     [
         ({"value_bytes": bytes(48)}, "read finds other numbers than its payload has"),
-        ({"value_bytes": bytes(47)}, "read finds 47 bytes of values: must be 48"),
+        ({"value_bytes": bytes(47)}, "48 bytes"),
         ({"value_bytes": np.ones(6).data}, "memoryview.*: must be bytes"),
         ({"index_bytes": bytes(1)}, "wrote 49 bytes: must be at most max_bytes, 48"),
     ],
