@@ -6,6 +6,8 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +17,7 @@ from cluster import PATIENCE_S, read_rounds, wait_until
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_deploy.namespaces import check_requirements
+from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.networks import shaped_network
 from comlad_deploy.processes import process_count, run_processes
 from comlad_lab.inprocess import run_inprocess
@@ -183,8 +185,16 @@ def processes_in(namespace: str) -> list[str]:
     return found
 
 
-def interfaces() -> list[str]:
-    return [entry["ifname"] for entry in json.loads(subprocess.check_output(["ip", "-j", "link"]))]
+@pytest.fixture
+def host() -> Iterator[int]:
+    """A private namespace that stands in for the host, so that no other program changes it."""
+    with create_namespace(2**20) as holder:
+        yield holder
+
+
+def interfaces(holder: int) -> list[str]:
+    listing = subprocess.check_output(command_in(holder, ["ip", "-j", "link"]))
+    return [entry["ifname"] for entry in json.loads(listing)]
 
 
 @pytest.mark.parametrize(
@@ -197,18 +207,21 @@ def interfaces() -> list[str]:
         ("pass", None),
     ],
 )
-def test_leaves_no_namespace_behind(end: str, number: signal.Signals | None) -> None:
-    before = interfaces()
-    with subprocess.Popen(
-        [sys.executable, "-c", HOLD.replace("{end}", f"sys.stdin.readline(); {end}")],
+def test_leaves_no_namespace_behind(end: str, number: signal.Signals | None, host: int) -> None:
+    before = interfaces(host)
+    script = HOLD.replace("{end}", f"sys.stdin.readline(); {end}")
+    with ExitStack() as stack, subprocess.Popen(
+        command_in(host, [sys.executable, "-c", script]),
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
     ) as launcher:  # fmt: skip
         assert launcher.stdin is not None
         assert launcher.stdout is not None
-        holders = launcher.stdout.readline().split()
-        namespaces = [os.readlink(f"/proc/{holder}/ns/net") for holder in holders]
-        assert len({*namespaces, os.readlink("/proc/self/ns/net")}) == 4
-        assert interfaces() == before
+        links = [f"/proc/{holder}/ns/net" for holder in launcher.stdout.readline().split()]
+        for link in links:  # otherwise, the kernel could reuse the number for someone else's
+            stack.callback(os.close, os.open(link, os.O_RDONLY))
+        namespaces = [os.readlink(link) for link in links]
+        assert len({*namespaces, os.readlink(f"/proc/{host}/ns/net")}) == 4
+        assert interfaces(host) == before
 
         launcher.stdin.write("\n")
         launcher.stdin.flush()
@@ -216,5 +229,5 @@ def test_leaves_no_namespace_behind(end: str, number: signal.Signals | None) -> 
             launcher.send_signal(number)
         launcher.wait(PATIENCE_S)
 
-    wait_until(lambda: not any(map(processes_in, namespaces)), "the namespaces to go")
-    assert interfaces() == before
+        wait_until(lambda: not any(map(processes_in, namespaces)), "the holders to exit")
+    assert interfaces(host) == before

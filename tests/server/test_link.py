@@ -1,7 +1,7 @@
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from unittest.mock import Mock
 
 import psutil
@@ -125,17 +125,27 @@ def connection(host: str) -> Iterator[str]:
                 yield "ipv4:{}:{}".format(*accepted.getpeername())
 
 
-def own_addresses() -> list[str]:
-    return [
-        entry.address
-        for entries in psutil.net_if_addrs().values()
-        for entry in entries
-        if entry.family == socket.AF_INET
-    ]
+def own_addresses() -> set[str]:
+    """Loopback, and the address of the default route. Other interfaces may come and go."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.connect(("192.0.2.1", 9))  # sends nothing
+        return {"127.0.0.1", probe.getsockname()[0]}
+    return {"127.0.0.1"}
+
+
+def test_a_peer_on_a_different_interface_of_this_host_is_local(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    addresses = {"eth0": "192.0.2.1", "docker0": "172.17.0.1"}
+    found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+
+    assert _link._find_interface("172.17.0.1", "192.0.2.1") is None
+    assert _link._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
 
 
 # Packets to any address of this host take the loopback interface.
-@pytest.mark.parametrize("host", own_addresses())
+@pytest.mark.parametrize("host", sorted(own_addresses()))
 def test_a_connection_within_this_host_has_no_interface(host: str) -> None:
     with connection(host) as peer:
         local = Stream((0,), write)
