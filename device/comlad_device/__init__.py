@@ -1,1 +1,3 @@
-"""The programs comlad-device and comlad-byzantine: device messages over gRPC."""
+"""The programs comlad-device and comlad-byzantine: gRPC clients that compute and send updates."""
+
+ATTACK_FAILED = 3  # the exit status after an AttackError

@@ -1,9 +1,8 @@
-"""Read from a device's own certificate when it is valid, without a library for certificates."""
+"""Read a certificate's validity period, and warn before the device's certificate expires."""
 
 import asyncio
 import logging
-import re
-import ssl
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -12,40 +11,21 @@ from comlad.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-# The validity period in a certificate's DER: a sequence of two times, as UTCTime until 2049
-# (RFC 5280, section 4.1.2.5).
-_VALIDITY = re.compile(rb"\x30\x1e\x17\x0d(\d{12})Z\x17\x0d(\d{12})Z")
-_DAY_S = 86400.0
 
+def validity(pem: bytes) -> tuple[datetime, datetime]:
+    """The start and end of a certificate's validity; raises ValueError if it is malformed."""
+    from cryptography import x509  # slow to import, and unnecessary without TLS
 
-def validity(certificate: bytes) -> tuple[datetime, datetime] | None:
-    """The period in which a PEM certificate is valid; None if it cannot be read."""
-    if not (match := _VALIDITY.search(ssl.PEM_cert_to_DER_cert(certificate.decode("ascii")))):
-        return None
-    first, last = (
-        datetime.strptime(f"{time.decode()}Z", "%y%m%d%H%M%S%z") for time in match.groups()
-    )
-    return first, last
-
-
-def describe_validity(certificate: bytes) -> str:
-    """The same as text."""
-    if (period := validity(certificate)) is None:
-        return "from and to unknown dates"
-    return f"from {period[0]:%Y-%m-%d %H:%M} to {period[1]:%Y-%m-%d %H:%M} UTC"
+    certificate = x509.load_pem_x509_certificate(pem)
+    return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
 async def warn_before_expiry(directory: Path) -> None:
-    """Log once a day, until cancelled, that the certificate among some keys expires soon.
-
-    It is read again each time: it may have been renewed.
-    """
+    """Check the certificate once a day until cancelled, rereading it in case it was renewed."""
     while True:
-        try:
-            period = validity(read_keys(directory).certificate)
-        except (ConfigError, ValueError):  # is reported when the process connects
-            period = None
-        if period and period[1] - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
-            path, date = directory / "cert.pem", f"{period[1]:%Y-%m-%d %H:%M}"
-            logger.warning("%s expires on %s UTC; comlad keys --renew makes new keys", path, date)
-        await asyncio.sleep(_DAY_S)
+        with suppress(ConfigError, ValueError):  # reported when the process connects
+            _, end = validity(read_keys(directory).certificate)
+            if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
+                message = "%s expires on %s UTC; renew it with comlad keys --renew"
+                logger.warning(message, directory / "cert.pem", f"{end:%Y-%m-%d %H:%M}")
+        await asyncio.sleep(86400.0)

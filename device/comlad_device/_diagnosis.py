@@ -1,7 +1,7 @@
-"""Find out why gRPC cannot connect to a server.
+"""Diagnose why gRPC cannot connect to a server.
 
-gRPC has one state for all failures. Here its steps are repeated one by one: the name, a TCP
-connection to each of its addresses, the tunnel of a proxy, and the handshake of TLS.
+gRPC reports every failure as the same state. This module repeats its steps one by one: name
+resolution, a TCP connection to each address, the proxy tunnel, and the TLS handshake.
 """
 
 import socket
@@ -14,38 +14,35 @@ from functools import partial
 
 from comlad.config import SERVER_NAME, Keys, split_address
 from comlad.errors import ConfigError
-from comlad_device._certificate import describe_validity, validity
+from comlad_device._certificate import validity
 from comlad_device._proxy import Proxy
 
 _TIMEOUT_S = 3.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+_PERIOD = "valid from {:%Y-%m-%d %H:%M} to {:%Y-%m-%d %H:%M} UTC"
 
 _Connect = Callable[[], socket.socket]
 
 
 class Cause(IntEnum):
-    """The kinds of failure, in ascending order of how much they say about the server."""
+    """The kind of failure, ordered by how much it reveals about the server."""
 
-    ROUTE = auto()  # a name service, proxy or balancer does not lead to it
+    ROUTE = auto()  # DNS, a proxy or a load balancer does not lead to the server
     ABSENT = auto()  # nothing accepts connections at its address
-    DATES = auto()  # a certificate is not valid by a clock, which may yet be set
-    KEYS = auto()  # one end rejects the other's certificate, or only one uses TLS
+    DATES = auto()  # a certificate is outside its validity period, perhaps due to a wrong clock
+    KEYS = auto()  # one side rejects the other's certificate, or only one side uses TLS
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A failed attempt to connect, with what was found in words."""
+    """A failed connection attempt and its explanation."""
 
     cause: Cause
     reason: str
 
 
 def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) -> Failure | None:
-    """Explain why connections to HOST:PORT fail; None if nothing is found. May take seconds.
-
-    Raises:
-        ConfigError: The keys are invalid.
-    """
+    """Explain why connecting to HOST:PORT fails; None if it works. This may take seconds."""
     failure = _try_addresses(server, keys, proxy)
     if failure is None or proxy is None:
         return failure
@@ -54,8 +51,8 @@ def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) 
 
 
 def is_error_page(details: str) -> bool:
-    """Tell by the details of its status whether a call has received an HTTP error, and no gRPC."""
-    # For the same response gRPC reports now one and now the other, with different codes.
+    """Return True if the status details show a plain HTTP error instead of a gRPC response."""
+    # gRPC reports such a response under varying status codes, so only its text identifies it.
     return "http2 header with status" in details or "Data frame with END_STREAM" in details
 
 
@@ -64,11 +61,9 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
     host, port = split_address(server if proxy is None else proxy.address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as error:  # UnicodeError: for instance two dots in a row
+    except (OSError, UnicodeError) as error:  # UnicodeError: for example, two dots in a row
         is_down = isinstance(error, OSError) and error.errno == socket.EAI_AGAIN
-        return Failure(
-            Cause.ROUTE, f"the name {host} is unknown" + " (no name server answers)" * is_down
-        )
+        return Failure(Cause.ROUTE, f"unknown host {host}" + " (DNS is unreachable)" * is_down)
     failures = []
     for address in dict.fromkeys(socket.getnameinfo(each[4], _NUMERIC)[0] for each in found):
         failure = _try_handshake(partial(_connect, (address, port), proxy, server), context, keys)
@@ -76,9 +71,8 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
             return failure
         place = "" if address == host else f" at {address}"
         failures.append(replace(failure, reason=failure.reason + place))
-    return Failure(
-        max(each.cause for each in failures), ", ".join(each.reason for each in failures)
-    )
+    reasons = ", ".join(each.reason for each in failures)
+    return Failure(max(each.cause for each in failures), reasons)
 
 
 def _connect(address: tuple[str, int], proxy: Proxy | None, server: str) -> socket.socket:
@@ -94,30 +88,29 @@ def _connect(address: tuple[str, int], proxy: Proxy | None, server: str) -> sock
 
 def _try_handshake(connect: _Connect, context: ssl.SSLContext, keys: Keys | None) -> Failure | None:
     try:
-        # Twice, since the server may have been shutting down during the first attempt.
+        # Try twice, because the server may have been shutting down during the first attempt.
         closed = all(_first_byte(connect, context) == b"" for _ in range(2))
     except ssl.SSLCertVerificationError as error:
         return _explain_server_certificate(error, connect)
     except OSError as error:
         if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError):
             return _explain_connection(error)
-        closed = "ALERT" in str(error.reason)  # with which other programs than gRPC refuse
+        closed = "ALERT" in str(error.reason)  # non-gRPC servers refuse with a TLS alert
         if not closed and keys is not None:
-            return Failure(
-                Cause.KEYS, f"it does not speak TLS ({error.reason}): must have --keys, too"
-            )
+            reason = f"the server does not use TLS ({error.reason}); start it with --keys"
+            return Failure(Cause.KEYS, reason)
     return _explain_own_certificate(keys) if closed else None
 
 
 def _explain_connection(error: OSError) -> Failure:
     match error:
         case ssl.SSLEOFError() | ConnectionResetError() | BrokenPipeError():
-            return Failure(Cause.ROUTE, "connection closed at once")
+            return Failure(Cause.ROUTE, "connection closed immediately")
         case TimeoutError():
             return Failure(Cause.ABSENT, "no answer")
-        case OSError(strerror=str(text)):  # of the system, such as "Connection refused"
+        case OSError(strerror=str(text)):  # from the system, such as "Connection refused"
             return Failure(Cause.ABSENT, text.lower())
-    return Failure(Cause.ROUTE, str(error))  # of a proxy
+    return Failure(Cause.ROUTE, str(error))  # from a proxy
 
 
 def _tls_context(keys: Keys | None) -> ssl.SSLContext:
@@ -131,8 +124,10 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
         context.load_cert_chain(keys.directory / "cert.pem", keys.directory / "key.pem")
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"--keys: cert.pem, key.pem and ca.pem in {keys.directory} are invalid or do not "
-            f"belong together ({error})"
+            f"cert.pem, key.pem and ca.pem in {keys.directory} are invalid or do not match "
+            f"({error}); copy all three from the same directory created by comlad keys",
+            key="--keys",
+            code="mismatch",
         ) from error
     return context
 
@@ -140,7 +135,7 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
 def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
     """The first byte that the server sends after the handshake; b"" if it closes the connection.
 
-    In TLS 1.3 the handshake of a client ends before the server has checked its certificate.
+    In TLS 1.3, the client's handshake completes before the server checks the client's certificate.
     """
     with connect() as connection:
         with context.wrap_socket(connection, server_hostname=SERVER_NAME) as secure:
@@ -148,45 +143,40 @@ def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
 
 
 def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _Connect) -> Failure:
-    match error.verify_code:  # X509_V_ERR_… of OpenSSL
+    match error.verify_code:  # OpenSSL's X509_V_ERR_* constants
         case 9 | 10:
-            reason = f"its certificate is valid {_server_dates(connect)}: must be at {_now()}"
+            reason = f"the server's certificate is {_server_dates(connect)}, but {_now()}"
             return Failure(Cause.DATES, reason)
-        case 62:
-            found = f"for another name than {SERVER_NAME}: must be a server's"
-        case 26:
-            found = "for another purpose: must be a server's"
+        case 26 | 62:  # wrong purpose or wrong name
+            found = "is not a comlad server certificate; start it with the keys in server/"
         case 7 | 18 | 19 | 20 | 21:
-            found = "of another CA than ours: must be keys of one comlad keys"
+            found = "was issued by a different CA; create all keys in one comlad keys directory"
         case _:
-            found = f"not accepted ({error.verify_message})"
-    return Failure(Cause.KEYS, f"its certificate is {found}")
+            found = f"was rejected ({error.verify_message})"
+    return Failure(Cause.KEYS, f"the server's certificate {found}")
 
 
 def _server_dates(connect: _Connect) -> str:
     try:
         with connect() as connection, _tls_context(None).wrap_socket(connection) as secure:
-            certificate = secure.getpeercert(binary_form=True) or b""
-    except OSError:
-        return "at another time"
-    return describe_validity(ssl.DER_cert_to_PEM_cert(certificate).encode())
+            certificate = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
+        return _PERIOD.format(*validity(certificate.encode()))
+    except (OSError, ValueError):
+        return "valid for a different period"
 
 
 def _explain_own_certificate(keys: Keys | None) -> Failure:
-    """List what the server may object to in our certificate, since TLS does not tell."""
+    """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
-        return Failure(
-            Cause.KEYS, "it speaks TLS and wants a certificate: must be given --keys DIR"
-        )
-    path, dates = keys.directory / "cert.pem", describe_validity(keys.certificate)
-    period = validity(keys.certificate)
+        return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
+    start, end = validity(keys.certificate)
     return Failure(
-        Cause.DATES if period and datetime.now(UTC) < period[0] else Cause.KEYS,
-        f"it does not accept {path}, valid {dates}: "
-        f"must be a device's or a watcher's, of the server's CA, valid by the server's clock; "
-        f"it is {_now()}",
+        Cause.DATES if datetime.now(UTC) < start else Cause.KEYS,
+        f"the server rejected {keys.directory / 'cert.pem'} ({_PERIOD.format(start, end)}; "
+        f"{_now()}); check the server's clock, and that this is a device or watcher certificate "
+        "from the server's CA",
     )
 
 
 def _now() -> str:
-    return f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC by the clock here"
+    return f"this host's clock shows {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,13 +1,13 @@
-"""The samples that devices have of their own, read from where --data says.
+"""Load the devices' local data from --data.
 
-Besides vectors and Reports, all that devices tell of their samples is in `OwnData.claims`.
+Apart from updates and reports, `OwnData.claims` is all that devices reveal about this data.
 """
 
 import logging
 from contextlib import AbstractContextManager, nullcontext
 
 from comlad.attacks import Attack
-from comlad.config import error_context, invalid
+from comlad.config import error_context
 from comlad.datasets import (
     Samples,
     device_arrays,
@@ -28,20 +28,16 @@ logger = logging.getLogger(__name__)
 
 
 class OwnData:
-    """The data of a process's devices.
+    """The local data of the devices in this process.
 
     Args:
-        welcome: The experiment.
         source: The value of --data.
-        attack: The attack of the devices. An omniscient one needs the data of all devices.
-        reports: Whether the devices hold out samples to report on.
+        attack: The devices' attack, if any. An omniscient attack needs every device's data.
+        reports: Whether the devices hold out samples for --report.
 
     Attributes:
         arrays: The training data; empty if the server sends it.
-        held_out: The samples that each device holds out, by its id.
-
-    Raises:
-        ConfigError: The data is missing, does not fit the experiment, or is not used by it.
+        held_out: The held-out samples, by device ID.
     """
 
     def __init__(
@@ -50,31 +46,29 @@ class OwnData:
         self.arrays: Arrays = {}
         self.held_out: dict[int, Arrays] = {}
         self._reports = reports
-        self._unscaled: dict[int, Samples] = {}  # until the problem has all scales
+        self._unscaled: dict[int, Samples] = {}  # kept until all column scales are known
         if not is_on_devices(welcome.problem):
-            if source is not None:
-                requirement = "must be left out: the server sends the data of this experiment"
-                raise invalid("--data", source, requirement)
-            if reports:
-                raise ConfigError("--report: must be left out: the server has the data")
+            if source is not None or reports:
+                option = "--report" if source is None else "--data"
+                message = f"{option} cannot be used: in this experiment, the server sends the data"
+                raise ConfigError(message, key=option, code="conflict")
             return
         if source is None:
-            reason = "in this experiment devices have data of their own"
-            raise ConfigError(f"--data is missing: {reason}")
+            message = "--data is required: in this experiment, each device has its own data"
+            raise ConfigError(message, key="--data", code="missing")
         devices = welcome.devices
         context: AbstractContextManager[None] = nullcontext()
         if getattr(attack, "uses_honest_vectors", False):
             devices = tuple(range(welcome.device_count))
-            reason = "the attack computes the vectors of all devices from their data:"
-            context = error_context(reason)
+            context = error_context("an omniscient attack needs the data of every device:")
         private = attack is None and welcome.privacy is not None and welcome.privacy.is_protected
         with context:
             self._unscaled = read_device_samples(welcome.problem, source, devices, private=private)
         for device, own in self._unscaled.items():
             if own.is_empty is not None and own.is_empty.any():
                 logger.warning(
-                    "device %d: %d of %d samples add nothing, since their %r is none of the "
-                    "experiment's classes, or a value is no number; the first is sample %d",
+                    "device %d: ignoring %d of %d samples with an unknown class in %r or a "
+                    "non-numeric value, starting with sample %d",
                     *(device, own.is_empty.sum(), len(own.labels), welcome.problem.label),
                     own.is_empty.argmax() + 1,
                 )
@@ -83,7 +77,7 @@ class OwnData:
         self.encode(welcome)
 
     def encode(self, welcome: Welcome) -> None:
-        """Make the arrays; to be called again if the server sends scales that Welcome lacked."""
+        """Build the arrays. Call this again if the server sends column scales after Welcome."""
         problem = welcome.problem
         assert is_on_devices(problem)
         self.arrays = device_arrays(problem, self._unscaled, welcome.device_count)
@@ -96,12 +90,7 @@ class OwnData:
             self._unscaled = {}
 
     def claims(self, welcome: Welcome, arrays: Arrays) -> ReadyClaims:
-        """The claims for Ready: only those that the experiment, or --report, needs.
-
-        Args:
-            welcome: The experiment.
-            arrays: The training data, the devices' own or from the server.
-        """
+        """The statistics of the training data `arrays` that the experiment or --report needs."""
         problem, devices, claims = welcome.problem, list(welcome.devices), ReadyClaims()
         if self._reports or weights_by_samples(problem):
             claims = claims._replace(samples=tuple(arrays["sizes"][devices].tolist()))

@@ -1,6 +1,6 @@
-"""The HTTP proxy that the environment names for a server, and a tunnel through it.
+"""Choose an HTTP proxy from the environment, and open a tunnel through it.
 
-gRPC would choose a proxy by itself, but also for loopback, and without telling which.
+gRPC can choose a proxy itself, but it would also proxy loopback, and does not report its choice.
 """
 
 import os
@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 from comlad.config import is_loopback, split_address
 from comlad.errors import ConfigError
 
-# Of each the first that is set counts: those of gRPC in its order, and one that curl reads.
+# The first variable that is set wins. The order is gRPC's, followed by curl's uppercase names.
 _PROXIES = "grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY"
 _EXCEPTIONS = "no_grpc_proxy", "no_proxy", "NO_PROXY"
 _MAX_RESPONSE_BYTES = 2**14
@@ -22,59 +22,45 @@ _MAX_RESPONSE_BYTES = 2**14
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy.
-
-    Args:
-        variable: The environment variable that names it.
-        address: HOST:PORT.
-        credentials: USER:PASSWORD, percent-encoded; empty: none.
-    """
+    """An HTTP proxy configured by an environment variable."""
 
     variable: str
-    address: str
-    credentials: str = field(default="", repr=False)
+    address: str  # HOST:PORT
+    credentials: str = field(default="", repr=False)  # USER:PASSWORD, percent-encoded
 
     def __str__(self) -> str:
         return f"the proxy {self.address} in {self.variable}"
 
     @property
     def url(self) -> str:
-        """The URL, with the password."""
+        """The URL, including the password."""
         return f"http://{self.credentials}{'@' if self.credentials else ''}{self.address}"
 
     def open_tunnel(self, connection: socket.socket, server: str) -> None:
-        """Ask for a tunnel to HOST:PORT on a connection to the proxy (RFC 9110, section 9.3.6).
-
-        Raises:
-            OSError: The proxy opens none; says why.
-        """
+        """Request a tunnel to HOST:PORT (RFC 9110, section 9.3.6); raise OSError if refused."""
         lines = [f"CONNECT {server} HTTP/1.0", f"Host: {server}"]
         if self.credentials:
             encoded = b64encode(unquote(self.credentials).encode()).decode()
             lines.append(f"Proxy-Authorization: Basic {encoded}")
         connection.sendall("\r\n".join([*lines, "", ""]).encode())
-        # Byte by byte: what follows is the server's, and http.client would swallow it.
+        # Read byte by byte: http.client would also consume the server's first bytes.
         response = b""
         while not response.endswith(b"\r\n\r\n") and len(response) < _MAX_RESPONSE_BYTES:
             if not (byte := connection.recv(1)):
                 break
             response += byte
         if not (match := re.match(rb"HTTP/1\.\d (\d{3}[ -~]{0,80})", response)):
-            raise ConnectionError("it is no HTTP proxy")
+            raise ConnectionError("the response is not from an HTTP proxy")
         status = match[1].decode()
         if status.startswith(("401", "407")):
             form = f"http://USER:PASSWORD@{self.address}"
-            raise ConnectionError(f"it responds {status}: must be {form} with a valid password")
+            raise ConnectionError(f"the proxy responded with {status}; set {self.variable}={form}")
         if not status.startswith("2"):
-            raise ConnectionError(f"it responds {status}")
+            raise ConnectionError(f"the proxy responded with {status}")
 
 
 def proxy_for(server: str) -> Proxy | None:
-    """The proxy for HOST:PORT; None for loopback, hosts in no_proxy, and other schemes than http.
-
-    Raises:
-        ConfigError: The variable has no URL.
-    """
+    """The proxy for HOST:PORT; None for loopback, hosts in no_proxy, and non-http proxies."""
     (variable, url), (_, exceptions) = _first_set(_PROXIES), _first_set(_EXCEPTIONS)
     host = split_address(server)[0].lower()
     is_excepted = any(_matches(host, entry.strip()) for entry in exceptions.lower().split(","))
@@ -84,8 +70,9 @@ def proxy_for(server: str) -> Proxy | None:
         parts = urlsplit(url if "://" in url else f"http://{url}")
         credentials, _, address = parts.netloc.rpartition("@")
         address = address if parts.port else f"{address}:80"
-    except ValueError:  # its text may have the password
-        raise ConfigError(f"{variable}: must be http://[USER:PASSWORD@]HOST:PORT") from None
+    except ValueError:  # the exception's text may contain the password
+        message = f"{variable} must have the form http://[USER:PASSWORD@]HOST:PORT"
+        raise ConfigError(message, key=variable) from None
     return Proxy(variable, address, credentials) if parts.scheme == "http" else None
 
 
@@ -94,7 +81,7 @@ def _first_set(variables: tuple[str, ...]) -> tuple[str, str]:
 
 
 def _matches(host: str, entry: str) -> bool:
-    """Match a host with an entry of no_proxy: a network, the end of a name as in gRPC, or *."""
+    """Match a host against a no_proxy entry: a network, a name suffix (as in gRPC), or *."""
     try:
         return ip_address(host) in ip_network(entry, strict=False)
     except ValueError:

@@ -1,4 +1,4 @@
-"""The comlad-byzantine command: devices that attack."""
+"""The comlad-byzantine command, which runs attacking devices."""
 
 import argparse
 from pathlib import Path
@@ -18,7 +18,7 @@ __all__ = ["main"]
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run Byzantine devices; exits as `run_program` says."""
+    """Run Byzantine devices. See `run_program` for the exit statuses."""
     run_program("comlad-byzantine", _parser().parse_args(arguments), _client)
 
 
@@ -32,15 +32,14 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, Secrets | None]:
     """Read the attack, and the experiment's secrets if its file is given."""
     if options.experiment is None:
         if options.attack is None:
-            raise ConfigError("--attack is missing: give a kind, or --experiment FILE for its own")
+            message = "no attack is set: pass --attack KIND or --experiment FILE"
+            raise ConfigError(message, key="--attack", code="missing")
         table = with_assignments({"kind": options.attack}, options.set)
         with error_context("--attack"):
             attack = ATTACKS.read(load_parts(table))
         if isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors:
-            raise ConfigError(
-                f"--attack {options.attack}: uses the vectors of all honest devices; must be "
-                "with --experiment FILE, the server's experiment"
-            )
+            message = f"{options.attack} is omniscient; pass the server's file as --experiment"
+            raise ConfigError(message, key="--experiment", code="missing")
         return attack, None
     settings = [] if options.attack is None else [f"attack.kind={options.attack}"]
     for assignment in options.set:
@@ -48,27 +47,25 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, Secrets | None]:
         settings.append(assignment if of_experiment else f"attack.{assignment}")
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, settings)
-        if experiment.attack is None or isinstance(experiment.attack, Command):
-            raise ConfigError("[attack] kind is missing: give it there or as --attack KIND")
+    if experiment.attack is None or isinstance(experiment.attack, Command):
+        message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
+        raise ConfigError(message, key="--attack", code="missing")
     return experiment.attack, Secrets.of(experiment)
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = device_parser(
-        "comlad-byzantine",
-        "Run one or more Byzantine devices in a process, to test a defence.",
-    )
+    parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defence.")
     parser.add_argument(
         "--experiment",
         type=Path,
         metavar="FILE",
-        help="the server's experiment file: has the attack, the rounds in which these devices are "
-        "Byzantine, and what omniscient attacks such as alie need",
+        help="the server's experiment file, which defines the attack and who attacks in each "
+        "round; required for omniscient attacks such as alie",
     )
     parser.add_argument(
         "--attack",
         metavar="KIND",
-        help="the attack (default: that of --experiment): FILE.py:CLASS, or one of "
+        help="the attack (default: as in --experiment): FILE.py:CLASS, or one of "
         + ", ".join(ATTACKS.kinds()),
     )
     parser.add_argument(
@@ -76,8 +73,8 @@ def _parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="a parameter of the attack; may be repeated. With --experiment also TABLE.KEY=VALUE: "
-        "repeat what the server's --set changes",
+        help="set an attack parameter; may be repeated. With --experiment, also use "
+        "TABLE.KEY=VALUE to repeat the server's --set options",
     )
     return parser
 

@@ -1,4 +1,4 @@
-"""The comlad-device command, and the options and exit codes that comlad-byzantine shares."""
+"""The comlad-device command, and the options and exit statuses shared with comlad-byzantine."""
 
 import argparse
 import asyncio
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
+from uvloop import new_event_loop
 
 from comlad.config import (
     DEVICE_ID,
@@ -22,13 +23,16 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
+from comlad.experiment import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
+from comlad_device import ATTACK_FAILED
 from comlad_device._certificate import warn_before_expiry
+from comlad_device._ledger import Ledger
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
 
 __all__ = ["device_parser", "honest_client", "main", "run_program"]
@@ -37,71 +41,52 @@ logger = logging.getLogger(__name__)
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run honest devices; exits as `run_program` says."""
-    parser = device_parser(
-        "comlad-device",
-        "Run one or more honest devices in a process. The server sends them the data and the "
-        "experiment.",
-    )
+    """Run honest devices. See `run_program` for the exit statuses."""
+    description = "Run one or more honest devices. The server sends them the experiment."
+    parser = device_parser("comlad-device", description)
     parser.add_argument(
         "--report",
         action="store_true",
-        help="hold out a part of --data (a fifth, unless the experiment has another held_out), and "
-        "tell the server the numbers of samples, and loss and accuracy on that part; without this "
-        "compressed vectors leave the device, and at the start rounded scales of the columns",
+        help="hold out part of --data (20%% unless the experiment sets held_out), and send the "
+        "server the sample counts and the held-out loss and accuracy; by default, only updates and "
+        "rounded column statistics are sent",
     )
-    _add_privacy_options(parser)
-    run_program("comlad-device", parser.parse_args(arguments), _client_with_own_data)
-
-
-def _add_privacy_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("differential privacy")
-    group.add_argument(
+    add = parser.add_argument_group("differential privacy").add_argument
+    add(
         "--ledger",
         type=Path,
         metavar="FILE",
-        help="join only runs with [privacy], add secret noise, and enter in this file what each "
-        "run spends; keep one file for as long as the records of --data",
+        help="join only runs with [privacy], add secret noise, and record the spent budget in this "
+        "file; always use the same file for the same data",
     )
-    group.add_argument(
-        "--max-epsilon",
-        type=float,
-        metavar="E",
-        help="the budget of all runs in --ledger together; nothing is sent beyond it",
-    )
-    group.add_argument(
-        "--delta",
-        type=float,
-        default=1e-5,
-        metavar="D",
-        help="the delta of that budget, whatever an experiment has (default: %(default)g)",
-    )
-    group.add_argument(
-        "--simulate-privacy",
-        action="store_true",
-        help="use --data in a run whose noise follows from the seed, and protects nobody",
-    )
+    text = "total privacy budget for all runs in --ledger; the device stops before exceeding it"
+    add("--max-epsilon", type=float, metavar="E", help=text)
+    text = "delta of the privacy budget, regardless of the experiment's (default: %(default)g)"
+    add("--delta", type=float, default=1e-5, metavar="D", help=text)
+    text = "allow --data in a run whose noise is derived from the seed, which provides no privacy"
+    add("--simulate-privacy", action="store_true", help=text)
+    run_program("comlad-device", parser.parse_args(arguments), _client_with_own_data)
 
 
 def _client_with_own_data(options: argparse.Namespace) -> "Client":
-    from comlad.experiment import NO_REPORTS
-    from comlad_device._ledger import Ledger
-
     client = honest_client(options)
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
         return client
     if None in (options.ledger, options.max_epsilon, options.data):
-        raise ConfigError("--ledger FILE, --max-epsilon E and --data DATA: must be given together")
+        message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
+        raise ConfigError(message, code="missing")
     if DEVICE_ID in options.data and not client.devices:
-        raise ConfigError(
-            f"--device is missing: must be given with --ledger and {DEVICE_ID} in --data, or the "
-            "server could choose files that have another ledger"
+        message = (
+            f"--device is required with --ledger if --data contains {DEVICE_ID}; otherwise, the "
+            "server could select data that belongs to a different ledger"
         )
+        raise ConfigError(message, key="--device", code="missing")
     if options.report:
-        raise ConfigError(NO_REPORTS)
+        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
     if options.simulate_privacy:
-        raise ConfigError("--simulate-privacy: must be without --ledger")
+        message = "--simulate-privacy cannot be combined with --ledger"
+        raise ConfigError(message, key="--simulate-privacy", code="conflict")
     client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
     return client
 
@@ -109,87 +94,61 @@ def _client_with_own_data(options: argparse.Namespace) -> "Client":
 def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     """Create a parser with the options of both device programs."""
     parser = OptionParser(prog=program, description=description)
-    parser.add_argument("--server", required=True, metavar="HOST:PORT", help="the server's address")
-    parser.add_argument(
-        "--device",
-        metavar="I[,J-K]",
-        help="ids of the devices, from 0 (default: all devices of the key)",
-    )
-    parser.add_argument(
-        "--keys",
-        type=Path,
-        metavar="DIR",
-        help="directory of the devices' key, or of all keys that comlad keys created",
-    )
-    parser.add_argument(
-        "--insecure",
-        action="store_true",
-        help="connect to another machine without TLS",
-    )
-    parser.add_argument(
+    add = parser.add_argument
+    add("--server", required=True, metavar="HOST:PORT", help="the server's address")
+    text = "device IDs, starting at 0 (default: all IDs in the certificate)"
+    add("--device", metavar="I[,J-K]", help=text)
+    text = "directory with this host's key and certificate, or the whole output of comlad keys"
+    add("--keys", type=Path, metavar="DIR", help=text)
+    add("--insecure", action="store_true", help="connect to a remote server without TLS")
+    add(
         "--data",
         metavar="DATA",
-        help='the devices\' own samples, if the experiment has data = "devices": a file, directory '
-        "or FILE.py:FUNCTION, as in an experiment; with {device} in place of the id "
-        "for several devices",
+        help='local data for experiments with data = "devices": a file, a directory or '
+        "FILE.py:FUNCTION; {device} is replaced by each device's ID",
     )
-    parser.add_argument(
+    add(
         "--code",
         type=Path,
         action="append",
         default=[],
         metavar="DIR",
-        help="directory of the Python files and the model's directory that the experiment names, "
-        "if any; a file is used only if it is the same as the server's; may be repeated",
+        help="directory with the Python files and models that the experiment refers to; each file "
+        "must be identical to the server's copy; may be repeated",
     )
-    parser.add_argument(
+    add(
         "--state",
         metavar="DIR",
-        help="directory in which the devices keep their state, such as an optimizer's, for a "
-        "restart; or none (default: ~/.local/state/comlad until the run is over, if the experiment "
-        "has a [local] optimizer)",
+        help="directory for saving device state across restarts, or 'none' (default: with a "
+        "[local] optimizer, ~/.local/state/comlad until the run ends)",
     )
-    parser.add_argument(
-        "--connect-timeout",
-        type=float,
-        metavar="SECONDS",
-        help="exit if the server cannot be reached for this long (default: keep trying)",
-    )
+    text = "exit if the server is unreachable for this long (default: keep trying)"
+    add("--connect-timeout", type=float, metavar="SECONDS", help=text)
     add_keepalive_option(parser)
     add_log_options(parser)
     return parser
 
 
 def honest_client(options: argparse.Namespace) -> "Client":
-    """Create the client of honest devices from the options of `device_parser`.
-
-    Raises:
-        ConfigError: An option is invalid, or options contradict each other.
-    """
+    """Check the options of `device_parser`, and create a client for honest devices."""
     from comlad_device._client import Client
 
     check_address("--server", options.server)
     check_keepalive(options.keepalive)
-    if options.connect_timeout is not None:
-        require(
-            options.connect_timeout > 0,
-            "--connect-timeout",
-            options.connect_timeout,
-            "must be above 0 seconds",
-        )
+    if (timeout := options.connect_timeout) is not None:
+        require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
     keys = None
     if options.keys is not None:
         if options.insecure:
-            raise ConfigError("--insecure: must be without --keys")
+            message = "--insecure cannot be combined with --keys"
+            raise ConfigError(message, key="--insecure", code="conflict")
         keys = read_keys(options.keys, Identity.of_devices(devices) if devices else None).directory
     elif not devices:
-        raise ConfigError("--device is missing: must be given without --keys")
+        raise ConfigError("--device is required without --keys", key="--device", code="missing")
     elif not options.insecure and not is_loopback(options.server):
-        raise ConfigError(
-            f"--server {options.server}: must have --keys DIR, or --insecure in a network where "
-            "every host is trusted"
-        )
+        message = f"{options.server} is remote: pass --keys DIR, or --insecure on a trusted network"
+        raise ConfigError(message, key="--keys", code="missing")
     return Client(
         options.server,
         devices,
@@ -209,14 +168,12 @@ def run_program(
 ) -> None:
     """Run a client until the run is over.
 
-    Exits with 2 for invalid options; with 1 if the server refuses the devices or cannot be
-    reached, or if a plug-in raises; with 130 when interrupted.
+    Exits with 2 for invalid options, with 3 if the attack fails, with 130 when interrupted, and
+    with 1 for any other failure, such as a server that is unreachable or refuses the devices.
     """
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
-    from uvloop import new_event_loop
-
     from comlad_device.connection import NoServerError, ServerRefusedError
 
     try:
@@ -224,7 +181,7 @@ def run_program(
     except ConfigError as error:
         report_error(program, error, options.log_format)
         sys.exit(2)
-    threadpool_limits(1)  # the number of BLAS threads changes the last bits of products
+    threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
     return_freed_memory()
     keep_freed_memory()
     try:
@@ -232,23 +189,21 @@ def run_program(
             rounds = runner.run(_run_until_signal(client))
     except KeyboardInterrupt:
         sys.exit(130)
-    except ServerRefusedError as error:
-        reason = f"the server at {client.server} refused: {error}"
-    except (AttackError, ConfigError, NoServerError) as error:
+    except Exception as error:
         logger.debug("failed", exc_info=True)
-        reason = str(error)
-    except Exception as error:  # for instance in a problem of another package
-        logger.debug("failed", exc_info=True)
-        reason = describe_exception(error)
-    else:
-        logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
-        return
-    report_error(program, reason, options.log_format)
-    sys.exit(1)
+        if isinstance(error, ServerRefusedError):
+            reason = f"cannot join the server at {client.server}: {error}"
+        elif isinstance(error, AttackError | ConfigError | NoServerError):
+            reason = str(error)
+        else:  # for example, a bug in a plug-in
+            reason = describe_exception(error)
+        report_error(program, reason, options.log_format)
+        sys.exit(ATTACK_FAILED if isinstance(error, AttackError) else 1)
+    logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
 
 
 async def _run_until_signal(client: "Client") -> int:
-    # A device saves its state before each reply, so that it need not finish a gradient.
+    # Exiting immediately is safe, because a device saves its state before each reply.
     with exit_in_time(130, stop=lambda _: os._exit(130)), handle_signals():
         if client.keys is None:
             return await client.run()

@@ -1,16 +1,15 @@
-"""Connect to a server again and again, with growing pauses and a log of what is in the way.
+"""Connect and reconnect to the server with exponential backoff, logging why attempts fail.
 
-Each attempt has a new channel, so that the name is resolved and the keys are read anew. Keys that
-do not fit end a process that was never admitted, since its options are wrong. Once it was, the
-server has changed and may change back: the process keeps trying, as after all other failures.
+Each attempt uses a new channel, so the host name is resolved and the keys are read again. A
+certificate mismatch is fatal only if the process has never been admitted, because its options must
+then be wrong. After admission, the server has changed and may change back, so the process retries.
 """
 
 import asyncio
 import logging
 import math
 import random
-import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from time import monotonic
@@ -29,30 +28,26 @@ __all__ = ["Connector", "NoServerError", "ServerRefusedError", "is_transient"]
 
 logger = logging.getLogger(__name__)
 
-# Pauses between attempts; each is stretched by up to 2, so that not all devices come at once.
+# The backoff range. Jitter multiplies each pause by 1 to 2, so devices do not retry in lockstep.
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 4.0
-# The longest while nothing listens: attempts then cost the server nothing, and it waits for them.
-_ABSENT_PAUSE_S = 0.5
-# Pauses begin anew after a connection that has lasted as long.
-_STABLE_S = 2.0
-# The time between two lines about the same failure.
-_REPEAT_S = 60.0
+_ABSENT_PAUSE_S = 0.5  # the longest pause while nothing listens, when retries cost nothing
+_STABLE_S = 2.0  # a connection that lasts this long resets the backoff
+_REPEAT_S = 60.0  # the minimum interval between log lines about the same failure
 
-# The largest message is Welcome, with a key and an id for each device; rounds come in chunks.
+# Rounds arrive in chunks, so the largest message is Welcome, with a key and an ID per device.
 _MAX_RECEIVED_BYTES = 2**24
 _OPTIONS: list[tuple[str, Any]] = [
     ("grpc.max_receive_message_length", _MAX_RECEIVED_BYTES),
     ("grpc.max_send_message_length", -1),
-    # One TCP connection for each channel: the server limits the calls on a connection, and
-    # counts its bytes.
+    # Give each channel its own TCP connection: the server limits and counts per connection.
     ("grpc.use_local_subchannel_pool", 1),
-    # Despite its name the time limit of an attempt; that of the server for a handshake.
+    # Despite its name, this is the timeout of an attempt. It matches the server's TLS timeout.
     ("grpc.min_reconnect_backoff_ms", 10_000),
-    # By default pings cease on a stream that waits for a round.
+    # By default, pings stop while a stream is waiting for a round.
     ("grpc.http2.max_pings_without_data", 0),
 ]
 
-_UNEXPLAINED = Failure(Cause.ROUTE, "a program accepts connections there, but does not speak gRPC")
+_UNEXPLAINED = Failure(Cause.ROUTE, "the program at this address does not speak gRPC")
 
 
 class ServerRefusedError(Exception):
@@ -60,20 +55,17 @@ class ServerRefusedError(Exception):
 
 
 class NoServerError(Exception):
-    """The server could not be reached within the time given."""
+    """The server could not be reached within the connection timeout."""
 
 
 class Connector:
-    """Opens one channel to a server after the other; the caller tells how each has fared.
+    """Opens successive channels to a server. The caller reports the outcome of each one.
 
     Args:
         server: HOST:PORT.
-        keys: Directory with the keys for TLS; None: no TLS.
-        connect_timeout_s: Seconds to try, from the start or from the loss of a connection; None: no limit.
-        keepalive_s: Seconds between pings on an idle connection.
-
-    Raises:
-        ConfigError: The environment names a proxy by an invalid URL.
+        keys: The directory with the TLS keys; None disables TLS.
+        connect_timeout_s: How long to keep trying after startup or a disconnect; None: forever.
+        keepalive_s: The interval between pings on an idle connection.
     """
 
     def __init__(
@@ -90,18 +82,18 @@ class Connector:
             ("grpc.keepalive_time_ms", round(1000 * keepalive_s)),
             ("grpc.enable_http_proxy", 0) if proxy is None else ("grpc.http_proxy", proxy.url),
         ]
-        self._was_admitted = self._is_admitted = False  # ever, and on the latest channel
+        self._was_admitted = self._is_admitted = False  # at any time; on the current channel
         self._since = monotonic()  # the last change of `_is_admitted`
         self._pause_s = 0.0
         self._reason = self._no_answer = "no answer" + (f" through {proxy}" if proxy else "")
-        self._logged: dict[str, float] = {}  # the time of the last line, by failure
+        self._logged: dict[Hashable, float] = {}  # when each kind of failure was last logged
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[grpc.aio.Channel]:
-        """Open a channel; waits until the server can be reached.
+        """Open a channel, waiting until the server is reachable.
 
         Raises:
-            ServerRefusedError: One end rejects the other's certificate, or only one uses TLS.
+            ServerRefusedError: A certificate was rejected, or only one side uses TLS.
             NoServerError: The process was not admitted within `connect_timeout_s`.
             ConfigError: The keys cannot be read, or are invalid.
         """
@@ -116,22 +108,22 @@ class Connector:
             yield channel
 
     def admitted(self) -> None:
-        """Note that the server serves this process on the open channel."""
+        """Record that the server has admitted this process on the current channel."""
         if not self._is_admitted:
             self._was_admitted = self._is_admitted = True
             self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
 
-    def failed(self, reason: str) -> None:
-        """Note and log that a call on the latest channel has failed; the next follows a pause."""
+    def failed(self, reason: str, kind: Hashable = None) -> None:
+        """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
         if is_error_page(reason):
-            reason = f"a balancer responds with an HTTP error; see its log ({reason})"
+            reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
             logger.warning("connection to the server lost (%s); reconnecting", reason)
             if monotonic() - self._since >= _STABLE_S:
                 self._pause_s = 0.0
             self._is_admitted, self._since = False, monotonic()
         else:
-            self._log(f"not admitted at {self._server} yet", reason)
+            self._log(f"not admitted at {self._server} yet", reason, kind)
         self._lengthen_pause(_LONGEST_PAUSE_S)
 
     async def _connect(self) -> grpc.aio.Channel:
@@ -146,15 +138,15 @@ class Connector:
             except ConfigError as error:
                 if not self._was_admitted:
                     raise
-                self.failed(str(error))  # the keys may be being replaced
+                self.failed(str(error))  # someone may be replacing the keys
                 continue
-            # If nothing is found once, the server has started between the attempt and now.
+            # One unexplained failure is normal: the server may have started since the attempt.
             if failure is not None or was_unexplained:
                 self._report(failure or _UNEXPLAINED)
             was_unexplained = failure is None
 
     async def _attempt(self, keys: Keys | None) -> grpc.aio.Channel | None:
-        """Try once to connect; None if that fails."""
+        """Make one connection attempt; return None if it fails."""
         async with AsyncExitStack() as stack:
             channel = await stack.enter_async_context(self._new_channel(keys))
             while (state := channel.get_state(True)) != grpc.ChannelConnectivity.READY:
@@ -165,7 +157,7 @@ class Connector:
         return channel
 
     def _new_channel(self, keys: Keys | None) -> grpc.aio.Channel:
-        target = f"dns:///{self._server}"  # else a host with the name "unix" would be a scheme
+        target = f"dns:///{self._server}"  # otherwise, a host named "unix" is parsed as a scheme
         if keys is None:
             return grpc.aio.insecure_channel(target, self._options)
         credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
@@ -173,7 +165,7 @@ class Connector:
         return grpc.aio.secure_channel(target, credentials, [*self._options, name])
 
     def _report(self, failure: Failure) -> None:
-        """Log a failed attempt; raises ServerRefusedError if there is to be no other."""
+        """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
         if failure.cause < Cause.DATES:
             self._log(f"no server at {self._server} yet", failure.reason)
         elif failure.cause is Cause.DATES or self._was_admitted:
@@ -182,11 +174,10 @@ class Connector:
             raise ServerRefusedError(f"UNAUTHENTICATED: {failure.reason}")
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
 
-    def _log(self, state: str, reason: str) -> None:
-        self._reason, now = reason, monotonic()
-        failure = re.sub(r"\d+", "", reason)  # without times and ports, which change
-        if now - self._logged.get(failure, -math.inf) >= _REPEAT_S:
-            self._logged[failure] = now
+    def _log(self, state: str, reason: str, kind: Hashable = None) -> None:
+        self._reason, now, kind = reason, monotonic(), kind or reason
+        if now - self._logged.get(kind, -math.inf) >= _REPEAT_S:
+            self._logged[kind] = now
             logger.warning("%s: %s; trying again", state, reason, extra={"reason": reason})
 
     def _lengthen_pause(self, longest_s: float) -> None:
@@ -194,7 +185,7 @@ class Connector:
 
 
 def is_transient(error: grpc.aio.AioRpcError) -> bool:
-    """Tell whether a call that has failed may succeed on a new connection."""
+    """Return True if a failed call may succeed on a new connection."""
     return is_error_page(str(error.details())) or error.code() in (
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.CANCELLED,

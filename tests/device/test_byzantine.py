@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import tomli_w
+from expected_errors import raises
 from samples import tables
 
 from comlad.attacks import ALittleIsEnough, InnerProductManipulation, SignFlip
@@ -55,22 +56,22 @@ def test_the_attack_is_the_experiments_unless_given(tmp_path: Path) -> None:
 
 
 def test_an_omniscient_attack_needs_the_experiment() -> None:
-    with pytest.raises(ConfigError, match=r"^--attack ipm: uses the vectors of all honest devices"):
+    with raises("missing", "--experiment"):
         client("--attack", "ipm")
 
 
 def test_an_attack_must_be_given() -> None:
-    with pytest.raises(ConfigError, match=r"^--attack is missing: "):
+    with raises("missing", "--attack"):
         client()
 
 
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        (None, "does not exist"),
+        (None, "experiment.toml"),
         ("rounds = ", "Invalid value"),
-        ("rounds = 3\n", "[devices] count is missing: give a whole number"),
-        ("round = 3\n", "unknown key 'round': did you mean 'rounds'?"),
+        ("rounds = 3\n", "count"),
+        ("round = 3\n", "'round'"),
     ],
     ids=["no file", "no toml", "no devices", "no experiment"],
 )

@@ -31,6 +31,6 @@ def test_warns_every_day_before_its_certificate_expires(
         asyncio.run(warn_before_expiry(tmp_path / "device-0"))
 
     end = f"{now + timedelta(days=days):%Y-%m-%d %H:%M} UTC"
-    expected = f"{tmp_path}/device-0/cert.pem expires on {end}; comlad keys --renew makes new keys"
-    assert caplog.messages == [expected] * lines
+    assert len(caplog.messages) == lines
+    assert all(end in line and "device-0/cert.pem" in line for line in caplog.messages)
     assert slept == [86400.0] * 2

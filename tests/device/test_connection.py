@@ -22,9 +22,9 @@ from comlad_lab.view.watch import WatchError, watch
 @pytest.mark.parametrize(
     ("of_server", "of_client", "reason"),
     [
-        ("ours", "others", "its certificate is of another CA"),
-        ("ours", "none", "it speaks TLS and wants a certificate"),
-        ("none", "ours", "it does not speak TLS"),
+        ("ours", "others", "different CA"),
+        ("ours", "none", "pass --keys"),
+        ("none", "ours", "does not use TLS"),
     ],
 )
 def test_keys_that_do_not_fit_give_one_message_in_either_order(
@@ -72,12 +72,12 @@ def test_a_device_outlasts_a_server_with_other_keys_and_the_loss_of_its_own(
             )
             wait_until(lambda: server.count("ready") > 0, "the device")
             server.stop()
-        for directory, line in ((None, "does not speak TLS"), (others, "of another CA")):
+        for directory, line in ((None, "does not use TLS"), (others, "different CA")):
             with loopback_server(SMALL, tmp_path, listen=address, keys=directory) as server:
                 logged(caplog, line)
                 server.stop()
         shutil.rmtree(own)
-        logged(caplog, "yet: --keys")
+        logged(caplog, str(own))
         shutil.copytree(others / "device-0", own)
         alone = SMALL | {"devices": {"count": 1}}
         with loopback_server(alone, tmp_path, listen=address, keys=others) as server:
@@ -109,11 +109,11 @@ def test_logs_a_new_failure_at_once_and_the_same_each_minute(
     monkeypatch.setattr(connection, "monotonic", count().__next__)
 
     for second in range(130):
-        connector.failed("other" if second == 5 else f"at {second}")
+        connector.failed(f"at {second}", kind="other" if second == 5 else "usual")
 
     assert caplog.messages == [
         f"not admitted at localhost:1 yet: {reason}; trying again"
-        for reason in ("at 0", "other", "at 60", "at 120")
+        for reason in ("at 0", "at 5", "at 60", "at 120")
     ]
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import grpc
 import pytest
+from expected_errors import raises
 
 from comlad.config import SERVER, read_keys
-from comlad.errors import ConfigError
 from comlad_deploy.keys import make_keys
 from comlad_deploy.keys._x509 import (
     Authority,
@@ -78,15 +78,15 @@ def test_names_the_dates_of_an_invalid_server_certificate(
     first, last = now + begin - timedelta(hours=1), now + begin + DAY
     dates = f"from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M} UTC"
     assert found is not None
-    assert found.startswith(f"its certificate is valid {dates}: must be at {now:%Y-%m-%d %H:}")
-    assert found.endswith(" UTC by the clock here")
+    assert dates in found
+    assert f"{now:%Y-%m-%d %H:}" in found
 
 
 @pytest.mark.parametrize("name", ["device-0", "watcher"])
 def test_rejects_a_server_with_the_key_of_a_device_or_watcher(keys: Path, name: str) -> None:
     found = reason(keys / name, keys / "device-0")
 
-    assert found == "its certificate is for another purpose: must be a server's"
+    assert "server certificate" in str(found)
 
 
 def test_rejects_a_server_of_another_authority(keys: Path, tmp_path: Path) -> None:
@@ -94,14 +94,14 @@ def test_rejects_a_server_of_another_authority(keys: Path, tmp_path: Path) -> No
 
     found = reason(tmp_path / "server", keys / "device-0")
 
-    assert found == "its certificate is of another CA than ours: must be keys of one comlad keys"
+    assert "different CA" in str(found)
 
 
 def test_refuses_keys_that_do_not_belong_together(keys: Path, tmp_path: Path) -> None:
     own = Path(shutil.copytree(keys / "device-0", tmp_path / "own"))
     shutil.copy(keys / "device-1" / "key.pem", own)
 
-    with pytest.raises(ConfigError, match=r"own are invalid or do not belong together"):
+    with raises("mismatch", "--keys"):
         reason(keys / "server", own)
 
 
@@ -124,7 +124,7 @@ def test_waits_if_the_connection_is_closed_at_once(keys: Path, with_keys: bool) 
         found = explain_failure(f"127.0.0.1:{listener.getsockname()[1]}", own)
         hanging_up.result()
 
-    assert found == Failure(Cause.ROUTE, "connection closed at once")
+    assert found == Failure(Cause.ROUTE, "connection closed immediately")
 
 
 def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,4 +137,4 @@ def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_calls_a_malformed_name_unknown() -> None:
-    assert explain_failure("a..b:1", None) == Failure(Cause.ROUTE, "the name a..b is unknown")
+    assert explain_failure("a..b:1", None) == Failure(Cause.ROUTE, "unknown host a..b")

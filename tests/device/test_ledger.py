@@ -1,4 +1,3 @@
-import errno
 import json
 import os
 from contextlib import closing
@@ -6,8 +5,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 from comlad.experiment import Privacy
 from comlad_device._ledger import Entry, Ledger
 from comlad_device.cli import main
@@ -35,7 +35,7 @@ def spend(
 def test_a_restarted_device_spends_exactly_the_rest(file: Path) -> None:
     spend(file, 1)
 
-    with pytest.raises(ConfigError, match="8 is spent after 3 rounds"):
+    with raises("invalid-value", "--max-epsilon"):
         spend(file, 3)
 
     assert json.loads(file.read_text())["mu_squared"] == pytest.approx(1.66603**2, rel=1e-5)
@@ -44,10 +44,9 @@ def test_a_restarted_device_spends_exactly_the_rest(file: Path) -> None:
 def test_the_same_experiment_is_a_new_run_after_its_end(file: Path) -> None:
     spend(file, 3, ends=True)
 
-    with pytest.raises(
-        ConfigError, match=r"10: the run needs epsilon = 8 and 8 is spent, .* 12\.2"
-    ):
+    with raises("invalid-value", "--max-epsilon") as caught:
         spend(file, 0, budget=10)
+    assert "12.2" in str(caught.value)
     assert spend(file, 3, budget=13) == pytest.approx(12.25, abs=0.05)
     assert len(file.read_text().splitlines()) == 2
 
@@ -91,7 +90,7 @@ def test_runs_without_rounds_share_a_line(file: Path) -> None:
 def test_is_locked_under_any_name(file: Path) -> None:
     (link := file.with_name("link")).symlink_to(file)
 
-    with closing(Ledger(file, 8, 1e-5)), pytest.raises(ConfigError, match="is in use"):
+    with closing(Ledger(file, 8, 1e-5)), raises("unavailable", "--ledger"):
         spend(link, 1)
 
 
@@ -103,13 +102,13 @@ def test_refuses_a_damaged_file(file: Path, old: bytes, new: bytes) -> None:
     spend(file, 2)
     file.write_bytes(file.read_bytes().replace(old, new))
 
-    with pytest.raises(ConfigError, match="line 1 is damaged"):
+    with raises("unreadable", "--ledger"):
         spend(file, 1)
 
 
 @pytest.mark.parametrize("name", ["/dev/null", "/dev/full", "missing/file", "."])
 def test_refuses_what_keeps_nothing(tmp_path: Path, name: str) -> None:
-    with pytest.raises(ConfigError, match="nothing is sent"):
+    with raises("unwritable", "--ledger"):
         spend(tmp_path / name, 1)
 
 
@@ -118,7 +117,7 @@ def test_refuses_a_round_after_the_file_was_deleted(file: Path) -> None:
         ledger.join(RUN, 3)
         file.unlink()
 
-        with pytest.raises(ConfigError, match=os.strerror(errno.ENOENT)):
+        with raises("unwritable", "--ledger"):
             ledger.spend()
 
 
@@ -127,29 +126,29 @@ def test_survives_half_a_line(file: Path, monkeypatch: pytest.MonkeyPatch) -> No
     before, write = file.read_bytes(), os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda handle, data, at: write(handle, data[:100], at))
 
-    with pytest.raises(ConfigError, match="no room"):
+    with raises("unwritable", "--ledger"):
         spend(file, 1, budget=20)
 
     assert file.read_bytes() == before
 
 
 @pytest.mark.parametrize(
-    ("options", "error"),
+    ("options", "code", "key"),
     [
-        ("--max-epsilon 1", "must be given together"),
-        ("--ledger {}", "must be given together"),
-        ("--ledger {} --max-epsilon nan", "--max-epsilon = nan"),
-        ("--ledger {} --max-epsilon 1 --delta 1", "--delta = 1"),
-        ("--ledger {} --max-epsilon 1 --report", "loss and accuracy have no noise"),
-        ("--ledger {} --max-epsilon 1 --simulate-privacy", "must be without --ledger"),
+        ("--max-epsilon 1", "missing", ""),
+        ("--ledger {}", "missing", ""),
+        ("--ledger {} --max-epsilon nan", "invalid-value", "--max-epsilon"),
+        ("--ledger {} --max-epsilon 1 --delta 1", "invalid-value", "--delta"),
+        ("--ledger {} --max-epsilon 1 --report", "conflict", "--report"),
+        ("--ledger {} --max-epsilon 1 --simulate-privacy", "conflict", "--simulate-privacy"),
     ],
 )
 def test_refuses_options(
-    file: Path, options: str, error: str, monkeypatch: pytest.MonkeyPatch
+    file: Path, options: str, code: ErrorCode, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comlad_device.cli.run_program", lambda _, parsed, make: make(parsed))
 
-    with pytest.raises(ConfigError, match=error):
+    with raises(code, key):
         main(f"--server 127.0.0.1:1 --device 0 --data x.csv {options.format(file)}".split())
 
 
@@ -159,5 +158,5 @@ def test_the_server_does_not_choose_the_files(file: Path, monkeypatch: pytest.Mo
         file.with_name(name).write_text("-----BEGIN ")
     options = f"--keys {file.parent} --data {{device}}.csv --ledger {file} --max-epsilon 1"
 
-    with pytest.raises(ConfigError, match="could choose files"):
+    with raises("missing", "--device"):
         main(["--server", "127.0.0.1:1", *options.split()])

@@ -129,8 +129,8 @@ SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
     [
         ({"privacy": None}, r"has no \[privacy\]"),
         ({"privacy": SIMULATED}, "only simulates"),
-        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "needs epsilon = 3 and 0 is"),
-        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, r"needs epsilon = 3\.\d+ and"),
+        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "needs epsilon = 3, and 0 is"),
+        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, r"needs epsilon = 3\.\d+, and"),
         ({"privacy": pb.Privacy(epsilon=0.1, delta=0.1, clip=1)}, "publishing a whole record"),
         ({"privacy": pb.Privacy(epsilon=np.nan, delta=1e-5, clip=1)}, "epsilon = nan"),
         ({"privacy": pb.Privacy(epsilon=1, delta=1e-5, clip=5e-324)}, "clip = 5e-324"),
@@ -243,7 +243,7 @@ def test_does_not_tell_whether_a_value_occurs(
     }
     assert server.vectors[0][0] == pytest.approx([0, 0, 0, 0, -0.05, 0.05])  # one of ten records
     assert not server.vectors[1].any()
-    assert "9 of 10 samples add nothing" in caplog.text
+    assert "9 of 10 samples" in caplog.text
 
 
 @pytest.mark.parametrize("row", ["30,1,4b", "30,1,inf", "30,NA,1", ",,"])

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 from cluster import SMALL
+from expected_errors import raises
 from loopback import loopback_server
 
-from comlad.errors import ConfigError
 from comlad_device._proxy import proxy_for
 
 
@@ -22,7 +22,7 @@ from comlad_device._proxy import proxy_for
         ({"http_proxy": "socks5://a:1"}, None),
     ],
 )
-def test_is_that_of_the_first_variable(
+def test_uses_the_first_variable_that_is_set(
     monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], url: str | None
 ) -> None:
     monkeypatch.setattr(os, "environ", dict(variables))
@@ -56,8 +56,10 @@ def test_is_bypassed_for_loopback_and_no_proxy(
 def test_must_have_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {"http_proxy": "http://me:secret"})
 
-    with pytest.raises(ConfigError, match=r"^http_proxy: must be http://\S+$"):
+    with raises("invalid-value", "http_proxy") as caught:
         proxy_for("server:5757")
+
+    assert "secret" not in str(caught.value)
 
 
 def test_is_not_used_by_grpc_on_loopback(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -97,8 +97,8 @@ class TestCertificatesThatAreRefused:
 
         assert process.returncode == 1
         assert errors == (
-            f"comlad-device: the server at {waiting.address} refused: UNAUTHENTICATED: "
-            "it speaks TLS and wants a certificate: must be given --keys DIR\n"
+            f"comlad-device: cannot join the server at {waiting.address}: UNAUTHENTICATED: "
+            "the server requires a TLS certificate; pass --keys DIR\n"
         )
 
     def test_of_another_ca(self, waiting: LoopbackServer, keys: Path, tmp_path: Path) -> None:
@@ -106,11 +106,11 @@ class TestCertificatesThatAreRefused:
         other = tmp_path / "device-0"
 
         # The device refuses the server's certificate; then only the server refuses the device's.
-        assert "UNAUTHENTICATED: its certificate is of another CA than ours" in refusal(
+        assert "UNAUTHENTICATED: the server's certificate was issued by a different CA" in refusal(
             waiting, other
         )
         shutil.copy(keys / "ca.pem", other)
-        assert f"UNAUTHENTICATED: it does not accept {other}/cert.pem, valid" in refusal(
+        assert f"UNAUTHENTICATED: the server rejected {other}/cert.pem (valid" in refusal(
             waiting, other
         )
 
@@ -131,7 +131,7 @@ class TestCertificatesThatAreRefused:
         reason = refusal(waiting, own)
 
         dates = f"from {first:%Y-%m-%d %H:%M} to {first + DAY:%Y-%m-%d %H:%M} UTC"
-        assert f"UNAUTHENTICATED: it does not accept {own}/cert.pem, valid {dates}" in reason
+        assert f"UNAUTHENTICATED: the server rejected {own}/cert.pem (valid {dates}" in reason
 
     def test_of_another_device(self, waiting: LoopbackServer, keys: Path) -> None:
         assert refusal(waiting, keys / "device-0", 1) == (
@@ -150,7 +150,7 @@ class TestCertificatesThatAreRefused:
         ("role", "reason"),
         [
             ("watcher", "PERMISSION_DENIED: a call with the certificate of the watcher: must be a"),
-            ("server", "UNAUTHENTICATED: it does not accept"),
+            ("server", "UNAUTHENTICATED: the server rejected"),
         ],
     )
     def test_of_another_role(
@@ -203,14 +203,14 @@ def test_a_connection_outlasts_its_certificate(tmp_path: Path, keys: Path) -> No
             reason = refusal(server, own)
 
     assert following.round == 1
-    assert reason.startswith("UNAUTHENTICATED: it does not accept")
+    assert reason.startswith("UNAUTHENTICATED: the server rejected")
 
 
 def test_a_device_with_keys_refuses_a_server_without_tls(tmp_path: Path, keys: Path) -> None:
     with loopback_server(SMALL, tmp_path) as server:
         reason = refusal(server, keys / "device-0")
 
-    assert reason.startswith("UNAUTHENTICATED: it does not speak TLS (WRONG_VERSION_NUMBER)")
+    assert reason.startswith("UNAUTHENTICATED: the server does not use TLS (WRONG_VERSION_NUMBER)")
 
 
 def test_a_join_without_ids_is_for_all_devices_of_the_certificate(

@@ -37,18 +37,18 @@ def test_a_server_for_other_hosts_needs_keys_or_insecure(
     [
         (
             ["10.0.0.1:5757", "--device", "0"],
-            "--server 10.0.0.1:5757: must have --keys DIR, or",
+            "--insecure",
         ),
-        (["localhost:5757"], "--device is missing: must be given without --keys"),
+        (["localhost:5757"], "--device"),
         (
             ["localhost:1", "--device", "0", "--connect-timeout", "0"],
-            "--connect-timeout = 0.0: must be above 0",
+            "--connect-timeout",
         ),
         (["localhost:1", "--keys", "KEYS"], "has 10 devices' keys; say --device"),
         (["localhost:1", "--keys", "KEYS", "--device", "10"], "with the key of device 10"),
         (
             ["h:1", "--keys", "KEYS", "--insecure", "--device", "0"],
-            "--insecure: must be without",
+            "--insecure",
         ),
     ],
 )

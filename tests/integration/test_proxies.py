@@ -80,7 +80,7 @@ def test_nginx_passes_a_run_on(
         device = threads.submit(
             asyncio.run, Client(address, (0, 1, 2, 3), connect_timeout_s=PATIENCE_S).run()
         )
-        wait_until(lambda: "a balancer responds with an HTTP error" in caplog.text, "a warning")
+        wait_until(lambda: "a load balancer returned an HTTP error" in caplog.text, "a warning")
         with loopback_server(LARGE, tmp_path, listen=listen) as server:
             assert device.result(PATIENCE_S) == 40
             summary = server.finish()
@@ -147,7 +147,7 @@ def test_a_connect_proxy_is_named_until_it_passes_a_run_on(
         assert device.cancel()
 
         monkeypatch.setenv("grpc_proxy", f"http://me:se%2Dcret@{address}")
-        with pytest.raises(ServerRefusedError, match=r"through the proxy .* of another CA"):
+        with pytest.raises(ServerRefusedError, match=r"through the proxy .* different CA"):
             server.connect([], tmp_path / "others" / "device-0").result(PATIENCE_S)
         assert server.connect([], keys / "device-0").result(PATIENCE_S) == 10
         server.finish()
