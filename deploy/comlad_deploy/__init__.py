@@ -1,1 +1,1 @@
-"""Deploy a cluster: Docker Compose, Kubernetes, certificates and local processes."""
+"""Deploy a cluster with Docker Compose, Kubernetes or local processes, and issue certificates."""

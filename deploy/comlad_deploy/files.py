@@ -1,4 +1,4 @@
-"""Write result files atomically, and tables as CSV."""
+"""Write files atomically, and format tables as CSV."""
 
 import csv
 import io
@@ -14,29 +14,22 @@ __all__ = ["to_csv", "write_bytes", "write_text"]
 
 
 def write_text(path: Path, text: str) -> None:
-    """Write a file atomically; creates its directory.
-
-    Raises:
-        ConfigError: The file cannot be written.
-    """
+    """Write a file atomically, creating its directory if necessary."""
     draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         draft.write_text(text, "utf-8")
         draft.replace(path)
     except OSError as error:
-        raise ConfigError(f"--out: {path} cannot be written ({error})") from error
+        message = f"cannot write {path} ({error}); choose a different --out"
+        raise ConfigError(message, key="--out", code="unwritable") from error
 
 
 def write_bytes(path: Path, data: bytes, mode: int) -> None:
-    """Write a file atomically with a mode; keeps a file that already has these bytes.
-
-    Raises:
-        OSError: The file cannot be written.
-    """
+    """Write a file atomically with the given permissions, unless it is already up to date."""
     if path.exists() and path.read_bytes() == data:
         return
-    # mkstemp creates it with O_EXCL and mode 600.
+    # mkstemp uses O_EXCL and mode 600, so a private key is never readable by other users.
     descriptor, draft = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -51,7 +44,7 @@ def write_bytes(path: Path, data: bytes, mode: int) -> None:
 
 
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
-    """Rows as CSV, numbers with all their digits; the columns are all keys of the rows."""
+    """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)
     text = io.StringIO()
     columns = list(dict.fromkeys(key for row in rows for key in row))

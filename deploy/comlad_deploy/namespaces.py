@@ -1,7 +1,7 @@
-"""Network namespaces, in which each process is as on its own host (Linux, root).
+"""Network namespaces that make local processes behave like separate hosts (Linux, root).
 
-A namespace is held by a process that exits when a pipe from this process closes. So the
-namespace and its links are removed however this process ends, also after `kill -9`.
+Each namespace is kept alive by a *holder* process, which exits when its pipe from this process
+closes. The namespace and its links therefore disappear even if this process is killed.
 """
 
 import logging
@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 _PROGRAMS = ("ip", "nsenter", "tc", "unshare")
 _CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21}  # linux/capability.h
 
-# Run in the new namespace. Without IPv6, whose neighbour discovery would be counted on every
-# link; $0 is the queue limit. `cat` holds the namespace, and answers once it is set up.
+# The holder's script. IPv6 is disabled because neighbour discovery would add to the byte counts.
+# $0 is the queue limit. `cat` keeps the namespace alive, and its echo signals that setup is done.
 _HOLD = """
 cd /proc/sys/net
 echo 1 > ipv6/conf/default/disable_ipv6
@@ -40,7 +40,7 @@ exec cat
 
 
 def check_requirements() -> None:
-    """Raise ConfigError if namespaces cannot be created here; it lists all that is missing."""
+    """Raise a ConfigError that lists everything this machine lacks for creating namespaces."""
     if sys.platform != "linux":
         missing = [f"Linux (this is {sys.platform})"]
     else:
@@ -49,28 +49,24 @@ def check_requirements() -> None:
         missing += [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]
     if missing:
         raise ConfigError(
-            f"shaped links: must have Linux, root and the programs {', '.join(_PROGRAMS)}; "
-            f"missing here: {', '.join(missing)}"
+            f"network namespaces require Linux, root and the programs {', '.join(_PROGRAMS)}; "
+            f"missing: {', '.join(missing)}",
+            code="unavailable",
         )
 
 
 @contextmanager
 def create_namespace(queue_limit: int) -> Iterator[int]:
-    """Create a network namespace; yields the id of the process that holds it.
+    """Create a network namespace, and yield the PID of its holder.
 
-    Args:
-        queue_limit: Bytes that a connection may have in the queues of its host, as in
-            net.ipv4.tcp_limit_output_bytes.
-
-    Raises:
-        ConfigError: The kernel refused.
+    `queue_limit` sets net.ipv4.tcp_limit_output_bytes: the bytes that a connection may queue.
     """
     with subprocess.Popen(
         ["unshare", "--net", "sh", "-c", _HOLD, str(queue_limit)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C must not end it before this process
+        start_new_session=True,  # Ctrl-C must not stop the holder before this process
     ) as holder:
         try:
             assert holder.stdin is not None
@@ -86,41 +82,36 @@ def create_namespace(queue_limit: int) -> Iterator[int]:
 
 
 def command_in(holder: int, command: list[str]) -> list[str]:
-    """Wrap a command so that it runs in a namespace; nsenter becomes the command's process."""
+    """Wrap a command so that it runs in a namespace. The command keeps nsenter's PID."""
     return ["nsenter", f"--net=/proc/{holder}/ns/net", *command]
 
 
 def run_batch(program: str, holder: int, lines: list[str]) -> None:
-    """Run lines of `ip` or `tc` in a namespace.
-
-    Raises:
-        ConfigError: One of them failed.
-    """
-    if lines:
-        command = command_in(holder, [program, "-batch", "-"])
-        text = "\n".join(lines).encode()
-        done = subprocess.run(command, input=text, capture_output=True, check=False)
-        if done.returncode:
-            raise _failed(program, done.stderr)
+    """Run a batch of `ip` or `tc` commands in a namespace."""
+    if lines and (done := _run(holder, [program, "-batch", "-"], lines)).returncode:
+        raise _failed(program, done.stderr)
 
 
 def preserve_packet_order(holder: int, names: Sequence[str]) -> None:
-    """Process all packets that an interface receives on one CPU, if that can be configured.
+    """Pin each interface's receive processing to one CPU, if the system allows it.
 
-    By default the CPU that sent a packet on a veth processes it. Packets then overtake each
-    other, and TCP retransmits packets that were not lost.
+    By default, a veth packet is processed by the CPU that sent it. Packets can then overtake each
+    other, which causes spurious TCP retransmissions.
     """
     cpus = min(os.cpu_count() or 1, 32)  # the bits of the mask's first word
+    # Remount /sys, which shows the interfaces of the namespace that it was mounted in.
     lines = ["mount -t sysfs sysfs /sys"]
     for index, name in enumerate(names):
         mask = 1 << index % cpus
         lines.append(f"echo {mask:x} > /sys/class/net/{name}/queues/rx-0/rps_cpus")
-    # Mounted anew: /sys shows the interfaces of the namespace in which it was mounted.
-    command = command_in(holder, ["unshare", "--mount", "sh", "-e"])
-    text = "\n".join(lines).encode()
-    done = subprocess.run(command, input=text, capture_output=True, check=False)
-    if done.returncode:  # for instance in an unprivileged container
+    done = _run(holder, ["unshare", "--mount", "sh", "-e"], lines)
+    if done.returncode:  # for example in an unprivileged container
         logger.info("packets may arrive out of order: %s", done.stderr.decode(errors="replace"))
+
+
+def _run(holder: int, command: list[str], lines: list[str]) -> subprocess.CompletedProcess[bytes]:
+    text = "\n".join(lines).encode()
+    return subprocess.run(command_in(holder, command), input=text, capture_output=True, check=False)
 
 
 def _capabilities() -> int:
@@ -130,4 +121,6 @@ def _capabilities() -> int:
 
 def _failed(program: str, stderr: bytes) -> ConfigError:
     reason = " ".join(stderr.decode(errors="replace").split())
-    return ConfigError(f"shaped links: {program} failed here ({reason})")
+    return ConfigError(
+        f"cannot set up the network: {program} failed ({reason})", code="unavailable"
+    )

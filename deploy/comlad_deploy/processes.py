@@ -5,13 +5,12 @@ import errno
 import json
 import logging
 import os
-import re
 import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,6 +20,7 @@ from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Command, Experiment, Prepared, code_directories, process_groups
 from comlad.runs import made_no_step
 from comlad_deploy.networks import Network
+from comlad_device import ATTACK_FAILED
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
 from comlad_server.side_process import process_environment
@@ -29,22 +29,17 @@ __all__ = ["ProcessError", "device_command", "process_count", "run_processes", "
 
 logger = logging.getLogger(__name__)
 
-# How long a process may take to exit after SIGTERM before it is killed.
-_GRACE_S = 10.0
-
-# How long devices may take to exit after the server. One that failed in the last rounds may
-# still be exiting then.
+_GRACE_S = 10.0  # between SIGTERM and SIGKILL
+# How long to wait for the devices after the server has exited, in case one failed near the end.
 _LAST_EXIT_S = 3.0
-
-# Replaced by the server's address in a device's command, once it is known.
-_ADDRESS = "{address}"
+_ADDRESS = "{address}"  # stands for the server's address in a command until the server listens
 
 Watch = Callable[[dict[str, Any]], None]
 _Process = asyncio.subprocess.Process
 
 
 class ProcessError(ComladError):
-    """A server or device process failed; `status` is the exit status for the command."""
+    """A server or device process failed; `status` is the exit status to pass on."""
 
     def __init__(self, reason: str, status: int = 1) -> None:
         super().__init__(reason)
@@ -63,32 +58,28 @@ async def run_processes(
 ) -> dict[str, Any]:
     """Run an experiment, and return the contents of summary.json.
 
-    All processes are ended when this coroutine ends or is cancelled; the server first writes its
-    results so far.
+    All processes are stopped when this coroutine returns or is cancelled. The server first writes
+    its results so far.
 
     Args:
-        directory: Where the server writes its results.
-        per_process: Number of devices in a process.
-        watch: Called with the server's events.
-        network: One link for each of `process_count` device processes; None: loopback.
-        server_options: Options of comlad-server.
-        state: The directory in which devices with an optimizer keep their state; None: none.
-
-    Raises:
-        ConfigError: The program of `[attack] command` cannot be started.
-        ProcessError: The server or a device process failed.
+        directory: The server's output directory.
+        per_process: The number of devices per process.
+        watch: Called with each server event.
+        network: Provides a link for each of the `process_count` processes (default: loopback).
+        server_options: Additional options for comlad-server.
+        state: The directory in which devices save their optimizer state (default: not saved).
     """
     experiment = prepared.experiment
     devices = _device_commands(prepared, per_process, directory, state)
-    cluster = _Cluster(network)
+    cluster = _Cluster(network, directory)
     try:
-        # Not in `directory`: a server that refuses to start must leave that unchanged.
+        # If the server refuses to start, `directory` must remain unchanged.
         with TemporaryDirectory(prefix="comlad-") as scratch:
             file = write_experiment_file(Path(scratch), experiment)
-            watch(await cluster.start_server(file, directory, server_options))
+            watch(await cluster.start_server(file, server_options))
         for index, device in enumerate(devices):
             await cluster.start_device(index, device)
-        await cluster.follow(watch, experiment.rounds, directory / "summary.json")
+        await cluster.follow(watch, experiment.rounds)
     finally:
         await cluster.end()
     summary: dict[str, Any] = json.loads((directory / "summary.json").read_text("utf-8"))
@@ -96,10 +87,7 @@ async def run_processes(
 
 
 def process_count(experiment: Experiment, per_process: int = 1) -> int:
-    """Number of device processes that `run_processes` starts.
-
-    With `[attack] command` every Byzantine device is a process.
-    """
+    """Count the device processes. With `[attack] command`, each Byzantine device has its own."""
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
     is_command = isinstance(experiment.attack, Command)
     return len(honest) + (sum(map(len, byzantine)) if is_command else len(byzantine))
@@ -107,11 +95,11 @@ def process_count(experiment: Experiment, per_process: int = 1) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _DeviceCommand:
-    """The command line and environment of a device process; `ids` are its devices."""
+    """A device process to start. `program` is empty for an external `[attack] command`."""
 
     ids: tuple[int, ...]
     arguments: list[str]
-    environment: dict[str, str] = field(default_factory=dict)
+    program: str = ""
 
     @property
     def name(self) -> str:
@@ -121,34 +109,32 @@ class _DeviceCommand:
 class _Cluster:
     """The processes of a run."""
 
-    def __init__(self, network: Network | None) -> None:
-        self._network = network
+    def __init__(self, network: Network | None, directory: Path) -> None:
+        self._network, self._directory = network, directory
         self._server: _Process | None = None
         self._server_exit: asyncio.Task[str | None]
         self._port = ""
         self._devices: list[_Process] = []
         self._exits: list[asyncio.Task[str | None]] = []
         self._has_begun = False
-        self._directory: Path  # the run's
 
-    async def start_server(
-        self, experiment: Path, directory: Path, server_options: Sequence[str]
-    ) -> dict[str, Any]:
-        """Start the server on a free port; returns its first event, with its address."""
-        self._directory = directory
-        command = server_command(experiment, directory, server_options)
+    async def start_server(self, experiment: Path, options: Sequence[str]) -> dict[str, Any]:
+        """Start the server on a free port, and return its "listening" event."""
+        command = server_command(experiment, self._directory, options)
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
         else:
-            # No other process is in these namespaces.
+            # The namespaces are private, so TLS is unnecessary and all link traffic is ours.
             command += ["--listen", "0.0.0.0:0", "--insecure", "--count-link"]
             command = self._network.on_server(command)
         self._server = await _start(command, asyncio.subprocess.PIPE)
-        self._server_exit = asyncio.ensure_future(_failure("the server", self._server))
+        self._server_exit = asyncio.ensure_future(
+            _failure("the server", "comlad-server", self._server)
+        )
         event = await _next_event(self._server)
         if event is None:
             await self._check_server()
-            raise ProcessError("the server exited before the run began")
+            raise ProcessError("the server exited before the run started")
         self._port = event["address"].rpartition(":")[2]
         return event
 
@@ -159,25 +145,24 @@ class _Cluster:
         command = [address if word == _ADDRESS else word for word in device.arguments]
         if self._network is not None:
             command = self._network.on_device(index, command)
+        variables = {"COMLAD_SERVER": address, "no_grpc_proxy": host}  # the server is local
+        if not device.program:
+            variables["COMLAD_DEVICE"] = write_ids(device.ids)
         try:
-            # The server is on this machine, also for a program that is not ours.
-            variables = {**device.environment, "COMLAD_SERVER": address, "no_grpc_proxy": host}
             process = await _start(command, asyncio.subprocess.DEVNULL, **variables)
         except OSError as error:
             if error.errno == errno.EMFILE:
-                reason = f"{device.name} cannot be started: too many open files"
-                raise ProcessError(f"{reason}; raise ulimit -n, or --per-process") from error
-            raise ConfigError(f"[attack] command = {command!r}: cannot start ({error})") from error
+                reason = f"cannot start {device.name}: too many open files"
+                raise ProcessError(f"{reason}; increase ulimit -n or --per-process") from error
+            reason = f"cannot start [attack] command {command!r} ({error})"
+            raise ConfigError(reason, key="attack.command", code="unavailable") from error
         self._devices.append(process)
         self._exits.append(asyncio.ensure_future(self._device_failure(device, process)))
 
-    async def follow(self, watch: Watch, rounds: int, summary: Path) -> None:
-        """Pass the server's events to `watch` until the run is over.
-
-        Raises:
-            ProcessError: The server or a device process failed.
-        """
+    async def follow(self, watch: Watch, rounds: int) -> None:
+        """Pass the server's events to `watch` until the run ends or a process fails."""
         assert self._server is not None
+        summary = self._directory / "summary.json"
         events = asyncio.ensure_future(self._pass_events(self._server, watch, rounds))
         failure = asyncio.ensure_future(self._first_failure())
         try:
@@ -188,7 +173,7 @@ class _Cluster:
                 raise ProcessError(reason)
             await events
             if summary.exists() and made_no_step(json.loads(summary.read_text("utf-8"))):
-                await self._server_exit  # with 1, but the results are complete
+                await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
             await asyncio.wait([failure], timeout=_LAST_EXIT_S)
@@ -199,7 +184,7 @@ class _Cluster:
             failure.cancel()
 
     async def end(self) -> None:
-        """End all processes, the server first so that it writes its results; if cancelled, now."""
+        """Stop the server first, so that it writes its results. If cancelled, kill everything."""
         server = [] if self._server is None else [self._server]
         try:
             await _end(server)
@@ -218,37 +203,37 @@ class _Cluster:
         while (event := await _next_event(server)) is not None:
             match event:
                 case {"event": "waiting", "devices": [first, *others]}:
-                    count = 1 + len(others)
-                    logger.warning("still waiting for %d devices, the first is %d", count, first)
+                    more = f" and {len(others)} more" if others else ""
+                    logger.warning("still waiting for device %d%s", first, more)
                     continue
                 case {"event": "started"}:
                     self._has_begun = True
                 case {"event": "resumed", "round": round}:
-                    self._has_begun = round >= rounds  # then it ends without another round
+                    self._has_begun = round >= rounds  # a finished run has no "started" event
             watch(event)
 
     async def _first_failure(self) -> str | None:
-        """Wait until a device process has failed; None if all exit without failure."""
+        """Wait for the first device failure and return its reason; None if all exit normally."""
         for process_exit in asyncio.as_completed(self._exits):
             if (reason := await process_exit) is not None:
                 return reason
         return None
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
-        reason = await _failure(device.name, process)
+        reason = await _failure(device.name, device.program, process)
         if reason is None and self._has_begun:
             return None
-        # The server writes a finding before it ends the stream; its event may not be read yet.
+        # An excluded device is expected to exit. Check the files, since the event may arrive later.
         out = {finding.device for finding in read_findings(self._directory) if finding.out}
         if out.issuperset(device.ids):
             return None
-        return reason or f"{device.name} exited before the run began"
+        return reason or f"{device.name} exited before the run started"
 
 
-async def _failure(name: str, process: _Process) -> str | None:
-    """Wait until a process has exited; returns the reason if it failed.
+async def _failure(name: str, program: str, process: _Process) -> str | None:
+    """Wait for a process to exit, and return the reason if it failed.
 
-    Copies its stderr, except for the last line of a process that failed: that is the reason.
+    Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
     """
     last = ""
     async for line in _lines(process.stderr):
@@ -261,11 +246,11 @@ async def _failure(name: str, process: _Process) -> str | None:
             print(last, file=sys.stderr)
         return None
     if status < 0:
-        reason = f"killed by {signal.Signals(-status).name}"
-    else:
-        reason = re.sub("^comlad-[a-z]+: ", "", last) or f"exit status {status}"
-    # An AttackError already names the device.
-    return reason if re.match(r"device \d+ failed: ", reason) else f"{name} failed: {reason}"
+        return f"{name} failed: killed by {signal.Signals(-status).name}"
+    reason = last.removeprefix(f"{program}: ") or f"exit status {status}"
+    if (program, status) == ("comlad-byzantine", ATTACK_FAILED):
+        return reason  # already identifies the device
+    return f"{name} failed: {reason}"
 
 
 async def _lines(stream: asyncio.StreamReader | None) -> AsyncIterator[str]:
@@ -287,7 +272,7 @@ def _device_commands(
     experiment = prepared.experiment
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
-    options = _code_options(experiment)
+    options = ["--insecure", *(f"--code={path}" for path in code_directories(experiment))]
     if experiment.local.optimizer is not None:
         options += ["--state", str(state or "none")]
     prepared.check_device_data()
@@ -296,23 +281,14 @@ def _device_commands(
     honest_options = [*options, "--report"] if prepared.reporting else options
     if experiment.privacy is not None:
         honest_options = [*honest_options, "--simulate-privacy"]
-    commands = [
-        _DeviceCommand(ids, _device_program("comlad_device", ids, honest_options)) for ids in honest
-    ]
+    commands = [_device("comlad-device", ids, honest_options) for ids in honest]
     if isinstance(attack := experiment.attack, Command):
-        if shutil.which(attack.command[0]) is None:
-            command = list(attack.command)
-            raise ConfigError(f"[attack] command = {command!r}: must be an executable program")
-        return commands + [
-            _DeviceCommand((device,), list(attack.command), {"COMLAD_DEVICE": str(device)})
-            for ids in byzantine
-            for device in ids
-        ]
+        command = list(attack.command)
+        is_found = shutil.which(command[0]) is not None
+        require(is_found, "[attack] command", command, "must start with an executable program")
+        return commands + [_DeviceCommand((each,), command) for ids in byzantine for each in ids]
     attack_options = [*options, "--experiment", str(directory / "experiment.toml")]
-    for ids in byzantine:
-        program = _device_program("comlad_device.byzantine", ids, attack_options)
-        commands.append(_DeviceCommand(ids, program))
-    return commands
+    return commands + [_device("comlad-byzantine", ids, attack_options) for ids in byzantine]
 
 
 def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[str]:
@@ -326,19 +302,14 @@ def device_command(module: str, address: str, options: Sequence[str]) -> list[st
     return _program(module, "--server", address, *options)
 
 
-def _device_program(module: str, ids: tuple[int, ...], options: list[str]) -> list[str]:
-    return device_command(module, _ADDRESS, ["--device", write_ids(ids), "--insecure", *options])
-
-
-def _code_options(experiment: Experiment) -> list[str]:
-    """--code options for the directories of the experiment's Python files and models."""
-    directories = map(str, code_directories(experiment))
-    return [word for directory in directories for word in ("--code", directory)]
+def _device(program: str, ids: tuple[int, ...], options: list[str]) -> _DeviceCommand:
+    module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
+    command = device_command(module, _ADDRESS, ["--device", write_ids(ids), *options])
+    return _DeviceCommand(ids, command, program)
 
 
 def _program(module: str, *options: str) -> list[str]:
-    """The command line of a program of comlad."""
-    # -P: import plug-ins as this process does, and not from the current directory.
+    # -P keeps the current directory off sys.path, so plug-ins resolve as they do in this process.
     level = "debug" if logger.isEnabledFor(logging.DEBUG) else "error"
     return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
 
@@ -350,7 +321,7 @@ async def _start(command: Sequence[str], stdout: int, **variables: str) -> _Proc
         stdout=stdout,
         stderr=asyncio.subprocess.PIPE,
         env=process_environment() | variables,
-        start_new_session=True,  # Ctrl-C reaches only this process, which ends the others
+        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
     )
 
 
@@ -363,7 +334,7 @@ async def _next_event(server: _Process) -> dict[str, Any] | None:
 
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
-    """End processes and their children by a signal, and after `_GRACE_S` by SIGKILL."""
+    """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
     running = {
         asyncio.ensure_future(process.wait()): process
         for process in processes

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# make cluster-demo: builds the image, runs the cluster of compose.yaml, and prints its report. With
-# DATA=own that of hospitals/compose.yaml, whose devices have data of their own.
-# Only the report and the image remain. Exits with 1 if the run does not finish within LIMIT
-# seconds, a container fails, or an in-process run gives a different model. The settings of .env can
-# be set in the environment.
+# make cluster-demo: builds the image, runs the cluster in compose.yaml, and prints its report.
+# DATA=own runs hospitals/compose.yaml instead, in which each device has its own data.
+# Only the report and the image are kept. Exits with 1 if the run does not finish within LIMIT
+# seconds, a container fails, or an in-process run gives a different model. Environment variables
+# override the settings in .env.
 set -euo pipefail
 if [[ -n ${OUT:-} ]]; then
   mkdir -p "$OUT"
@@ -20,18 +20,18 @@ fail() {
 case ${DATA-} in
   "") ;;
   own) cd hospitals ;;
-  *) fail "DATA = '$DATA': must be own, or be left out" ;;
+  *) fail "DATA must be 'own' or unset, but is '$DATA'" ;;
 esac
 
 command -v docker >/dev/null || fail "docker is not installed: https://docs.docker.com/engine/install"
 answer=$(docker info --format '{{.ServerVersion}}' 2>&1) \
-  || fail "no Docker engine answers; start it, or get permission to use it (${answer##*$'\n'})"
+  || fail "cannot connect to Docker; start the daemon, or check your permissions (${answer##*$'\n'})"
 if docker compose version >/dev/null 2>&1; then
   compose=(docker compose)
 elif command -v docker-compose >/dev/null; then
   compose=(docker-compose)
 else
-  fail "neither docker compose nor docker-compose (from 1.29 on) is installed"
+  fail "neither docker compose nor docker-compose (1.29 or newer) is installed"
 fi
 echo "cluster-demo: Docker engine $answer, $("${compose[@]}" version --short)"
 
@@ -51,13 +51,13 @@ down() {
     || echo "cluster-demo: ${compose[*]} down failed; see docker ps -a" >&2
 }
 
-"${compose[@]}" build keys || fail "the image was not built; PYTHON_IMAGE must have Python 3.11 or newer and pip"
+"${compose[@]}" build keys || fail "the image build failed; check that PYTHON_IMAGE has Python 3.11 or newer and pip"
 down
 trap down EXIT
 if [[ -z ${PAGE_PORT-} ]] && (: </dev/tcp/127.0.0.1/8080) 2>/dev/null; then
   export PAGE_PORT=0  # 8080 is in use
 fi
-[[ ${PAGE_PORT-} = 0 ]] || echo "cluster-demo: http://localhost:${PAGE_PORT:-8080} shows the run"
+[[ ${PAGE_PORT-} = 0 ]] || echo "cluster-demo: the dashboard is at http://localhost:${PAGE_PORT:-8080}"
 timeout --foreground "${LIMIT:-600}" "${compose[@]}" up --no-build --no-color \
   || fail "the run did not finish within ${LIMIT:-600} seconds"
 
@@ -77,8 +77,8 @@ echo
 cat "$OUT/report.txt"
 echo
 if [[ ${DATA-} = own ]]; then
-  echo "Accuracy on the server's samples, of each honest hospital alone and of all together:"
+  echo "Accuracy on the server's held-out samples, for each honest hospital alone and for joint training:"
   cat "$OUT/comparison/table.md"
   echo
 fi
-echo "cluster-demo: the in-process run gives the same model; $OUT/page.html shows the run"
+echo "cluster-demo: an in-process run gives the same model; the dashboard is in $OUT/page.html"

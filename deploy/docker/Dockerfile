@@ -2,15 +2,15 @@
 #
 #   docker build -f deploy/docker/Dockerfile -t comlad:local .
 #
-# EXTRAS=lab,torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu gets its
-# small build without a GPU. EXTRAS=lab,models adds transformers and peft, too; a read-only container
-# needs the model as a directory, or HF_HOME on a volume.
+# EXTRAS=lab,torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu selects
+# its small CPU-only build. EXTRAS=lab,models also adds transformers and peft. A read-only container
+# needs the model in a mounted directory, or HF_HOME on a volume.
 #
 # The base can be any image with Python 3.11 or newer, venv and pip. pip's settings are build
-# arguments, which are in no layer of the final image.
+# arguments, and do not appear in any layer of the final image.
 ARG PYTHON_IMAGE=python:3.12-slim
 
-# The packages depend only on these two lists, so that their layer is cached after most changes.
+# Extract the requirements first, so that most source changes reuse the cached dependency layer.
 FROM ${PYTHON_IMAGE} AS requirements
 ARG EXTRAS=lab
 COPY pyproject.toml /
@@ -28,8 +28,8 @@ ARG PIP_TRUSTED_HOST
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /src
 COPY --from=requirements /build.txt /run.txt ./
-# Without tests, headers and sources of compiled modules. Python files are compiled here: a
-# read-only container would compile them at every start; some of PyTorch's are templates, not Python.
+# Remove tests, headers and extension sources. Precompile the Python files, which a read-only container
+# would otherwise compile at every start. Errors are ignored: some of PyTorch's .py files are templates.
 RUN python3 -m venv /opt/build && python3 -m venv --without-pip /opt/comlad \
  && /opt/build/bin/python -m pip install --quiet --upgrade "pip>=25.1" \
  && /opt/build/bin/python -m pip install --quiet -r build.txt \

@@ -1,5 +1,5 @@
-# Prometheus of `docker compose --profile metrics up`. For other servers, name the addresses of their
-# --metrics as further targets.
+# The configuration for `docker compose --profile metrics up`. To scrape other servers, add their
+# --metrics addresses as targets.
 global:
   scrape_interval: 5s
 

@@ -1,15 +1,17 @@
 """The files of the Compose cluster; test_cluster_demo.py runs it."""
 
+import json
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad_deploy.compose import compose_file
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
@@ -94,7 +96,7 @@ def test_mounts_only_a_containers_own_data() -> None:
 
     for owner in ("server", "device-0", "device-1", "device-2"):
         assert data.pop(owner) == [f"data-{owner}:/data/{owner}:ro"]
-    # What has all data has no network.
+    # Containers that see all the data have no network access.
     assert {name for name, volumes in data.items() if volumes} == {"data", "report"}
     assert services["data"]["network_mode"] == services["report"]["network_mode"] == "none"
 
@@ -147,7 +149,7 @@ def test_env_file_sets_every_variable_of_compose_yaml(directory: str, default: s
 
 @pytest.mark.parametrize("count", [0, 1001])
 def test_refuses_an_invalid_number_of_devices(count: int) -> None:
-    with pytest.raises(ConfigError, match=f"^--devices = {count}: must be from 1 to 1000"):
+    with raises("invalid-value", "--devices"):
         compose_file(count)
 
 
@@ -200,6 +202,31 @@ def test_starts_byzantine_devices_with_the_attack(
         assert "--attack" not in words
 
 
+@pytest.mark.parametrize(
+    ("summary", "status"),
+    [
+        ({"stopped": "any reason", "loss": {"final": None}}, 0),
+        ({"loss": {"final": 1.0}}, 0),  # no round took a step
+        ({"stopped": "diverged? no", "loss": {"final": 1.0}}, 1),
+        ({"stopped": "any reason"}, 1),  # the server has no test data
+    ],
+)
+def test_a_failed_server_is_restarted_only_if_it_can_resume(
+    summary: dict[str, Any], status: int, programs: Path
+) -> None:
+    server = programs / "comlad-server"
+    server.write_text(f"#!/bin/sh\necho '{json.dumps(summary)}' >summary.json; exit 1\n")
+    server.chmod(0o755)
+    script = (SCRIPTS / "cluster-server").read_text("utf-8").replace("/results", ".")
+    path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    settings = {"BYZANTINE": "", "ROUNDS": "1", "TABLE": "5", "PATH": path}
+
+    done = subprocess.run(["sh", "-c", script, "", "1"], cwd=programs, env=settings, check=False)
+
+    assert done.returncode == status
+    assert (programs / "failed").exists() == (status == 0)
+
+
 def test_demo_refuses_other_data() -> None:
     done = subprocess.run(
         [COMPOSE / "demo.sh"],
@@ -210,7 +237,7 @@ def test_demo_refuses_other_data() -> None:
     )
 
     assert done.returncode == 1
-    assert done.stderr == "cluster-demo: DATA = 'mine': must be own, or be left out\n"
+    assert "'mine'" in done.stderr
 
 
 def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> None:
@@ -225,4 +252,4 @@ def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> Non
 
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1
-    assert re.match("cluster-demo: (no Docker engine answers; start it|docker is not inst)", line)
+    assert re.match("cluster-demo: (cannot connect to Docker|docker is not inst)", line)

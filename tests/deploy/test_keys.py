@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from expected_errors import raises
 
 from comlad.config import SERVER, WATCHER, Identity, read_keys
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 from comlad_deploy.keys import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
 from comlad_lab.cli import main
@@ -163,32 +164,25 @@ def replace(names: Sequence[str], directory: str) -> Callable[[Path], None]:
     return damage
 
 
-DAMAGE: dict[str, tuple[Callable[[Path], None], str]] = {
-    "no ca.key": (delete("ca.key"), "ca.key is missing: must be the key of the"),
-    "no ca.pem": (delete("ca.pem"), "ca.pem must be a certificate"),
-    "wrong ca.key": (
-        replace(["ca.key"], "server"),
-        "ca.key must be the key of the ca.pem beside it",
-    ),
-    "no key": (
-        delete("server/key.pem"),
-        "server/key.pem is missing but cert.pem exists; --renew replaces both",
-    ),
-    "no certificate": (delete("server/cert.pem"), "server/cert.pem is missing"),
-    "wrong key": (
-        replace(["server/key.pem"], "device-0"),
-        "server/key.pem must be the key of the cert.pem beside it",
-    ),
+# How to damage the directory, the file that the error must name, and its code (None: any).
+DAMAGE: dict[str, tuple[Callable[[Path], None], str, ErrorCode | None]] = {
+    "no ca.key": (delete("ca.key"), "ca.key", "unreadable"),
+    "no ca.pem": (delete("ca.pem"), "ca.pem", "unreadable"),
+    "wrong ca.key": (replace(["ca.key"], "server"), "ca.key", "mismatch"),
+    "no key": (delete("server/key.pem"), "server/key.pem", "unreadable"),
+    "no certificate": (delete("server/cert.pem"), "server/cert.pem", "unreadable"),
+    "wrong key": (replace(["server/key.pem"], "device-0"), "server/key.pem", None),
     "wrong key and certificate": (
         replace(["server/key.pem", "server/cert.pem"], "device-0"),
-        "server/cert.pem is for urn:comlad:devices:0: must be for urn:comlad:server, comlad-server",
+        "urn:comlad:devices:0",
+        None,
     ),
 }
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_refuses_files_that_do_not_match(tmp_path: Path, kind: str) -> None:
-    damage, complaint = DAMAGE[kind]
+    damage, name, code = DAMAGE[kind]
     make_keys(tmp_path, 1)
     damage(tmp_path)
     before = file_contents(tmp_path)
@@ -196,7 +190,8 @@ def test_refuses_files_that_do_not_match(tmp_path: Path, kind: str) -> None:
     with pytest.raises(ConfigError) as caught:
         make_keys(tmp_path, 1)
 
-    assert complaint in str(caught.value)
+    assert name in str(caught.value)
+    assert code in (None, caught.value.code)
     assert file_contents(tmp_path) == before
 
 
@@ -214,7 +209,7 @@ def test_refuses_a_directory_with_other_files(tmp_path: Path, name: str) -> None
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("mine")
 
-    with pytest.raises(ConfigError, match=r"but no ca.pem: must be empty before the first use"):
+    with raises("exists"):
         make_keys(tmp_path, 1)
 
     assert set(file_contents(tmp_path)) == {name}
@@ -231,12 +226,12 @@ def test_accepts_empty_key_directories(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
-        (["--devices", "0"], "--devices = 0: must be 1 to 100000"),
-        (["--devices", "2", "--days", "0"], "--days = 0: must be 1 to 1825"),
-        (["--devices", "2", "--days", "1826"], "--days = 1826: must be 1 to 1825"),
-        (["--devices", "2", "--group", "1-2"], "--group 1-2: must be devices from 0 to 1"),
-        (["--devices", "4", "--group", "0-1", "--group", "1-2"], "--group 1-2: must be devices"),
-        (["--devices", "4", "--group", "x"], "--group x: must be ids such as 3 or 0,4-6"),
+        (["--devices", "0"], "--devices"),
+        (["--devices", "2", "--days", "0"], "--days"),
+        (["--devices", "2", "--days", "1826"], "1825"),
+        (["--devices", "2", "--group", "1-2"], "1-2"),
+        (["--devices", "4", "--group", "0-1", "--group", "1-2"], "1-2"),
+        (["--devices", "4", "--group", "x"], "--group"),
     ],
 )
 def test_refuses_invalid_options_in_one_line(
@@ -259,7 +254,7 @@ def test_prints_expiry_dates_and_what_to_copy(
     shown = capsys.readouterr().out
     until = load_certificate(tmp_path / "server" / "cert.pem").not_valid_after_utc
     assert f"{tmp_path}/device-1  new, valid until {until:%Y-%m-%d}" in shown
-    assert f"Keep {tmp_path}/ca.key here and secret" in shown
+    assert f"Keep {tmp_path}/ca.key secret" in shown
 
 
 def test_prints_which_keys_have_expired(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

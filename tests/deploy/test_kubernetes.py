@@ -17,8 +17,8 @@ import kubernetes_validate
 import pytest
 import yaml
 from command_lines import commands_in, unknown_options
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad.experiment import byzantine_devices, prepare, read_experiment_file
 from comlad.session import simulate
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
@@ -341,19 +341,19 @@ def test_no_program_mounts_the_data_of_other_devices() -> None:
             mounted = [m.get("subPath") for m in program["volumeMounts"] if m["name"] == "data"]
             assert mounted == ([] if name == "comlad-devices" else ["t.csv"])
             assert all("cp -R '/data/site '${device}" in step["args"][0] for step in steps)
-    with pytest.raises(ConfigError, match="must begin with a file or directory of each device"):
+    with raises("invalid-value", "--data"):
         Deployment(experiment, data="all/{device}.csv")
 
 
 @pytest.mark.parametrize(
     ("option", "error"),
     [
-        ("--devices=1001", "must be at most 1000"),
-        ("--byzantine=5", "less than half"),
-        ("--namespace=A b", "small letters"),
-        ("--data={device}.csv", "must be left out"),
-        ("--file=large.csv", "must be named /data/large.csv"),
-        ("--file=experiment.toml", "the name of another file"),
+        ("--devices=1001", "1000"),
+        ("--byzantine=5", "byzantine"),
+        ("--namespace=A b", "--namespace"),
+        ("--data={device}.csv", "--data"),
+        ("--file=large.csv", "/data/large.csv"),
+        ("--file=experiment.toml", "experiment.toml"),
         ("--file=missing.py", "missing.py"),
     ],
 )

@@ -3,8 +3,8 @@ import sys
 from collections.abc import Callable
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad_deploy.networks import bits_per_second, shaped_network
 
 
@@ -21,13 +21,13 @@ def test_reads_a_rate(rate: str, bits: int) -> None:
     ["", "10", "mbit", "10 mbit", "10Mbit", "-1mbit", "0mbit", "1e3kbit", "101gbit", "\u0661mbit"],
 )
 def test_refuses_an_invalid_rate(rate: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--downlink {rate}: must be a rate from 1kbit"):
+    with raises("invalid-value", "--downlink"):
         bits_per_second("--downlink", rate)
 
 
 @pytest.mark.parametrize("devices", [0, 16_385])
 def test_refuses_an_invalid_number_of_links(devices: int) -> None:
-    with pytest.raises(ConfigError, match=f"^{devices} device processes: must be 1 to 16384"):
+    with raises("invalid-value"):
         with shaped_network(devices):
             pass
 
@@ -36,14 +36,16 @@ def test_names_missing_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     which: Callable[[str], str | None] = shutil.which
     monkeypatch.setattr(shutil, "which", lambda name: None if name == "tc" else which(name))
 
-    with pytest.raises(ConfigError, match=r"^shaped links: must have .*missing here:.*\btc"):
-        with shaped_network(1):
-            pass
+    with raises("unavailable") as caught, shaped_network(1):
+        pass
+
+    assert "tc" in str(caught.value).rpartition(":")[2]
 
 
 def test_needs_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
 
-    with pytest.raises(ConfigError, match=r"missing here: Linux \(this is darwin\)$"):
-        with shaped_network(1):
-            pass
+    with raises("unavailable") as caught, shaped_network(1):
+        pass
+
+    assert "darwin" in str(caught.value)

@@ -5,8 +5,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 from comlad_deploy.keys import list_revoked_keys, make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_lab.cli import main
@@ -106,18 +107,18 @@ def test_openssl_accepts_the_list(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "complaint"),
+    ("members", "code"),
     [
-        ("0,7", "--revoke 0,7: .* has no key of device 7"),
-        ("x", "--revoke x: must be ids such as 3 or 0,4-6"),
-        ("", "--revoke : must be ids"),
-        ("server", "--revoke server: must be devices or the watcher"),
+        ("0,7", "missing"),
+        ("x", "invalid-value"),
+        ("", "invalid-value"),
+        ("server", "invalid-value"),
     ],
 )
-def test_refuses_members_without_a_key(tmp_path: Path, members: str, complaint: str) -> None:
+def test_refuses_members_without_a_key(tmp_path: Path, members: str, code: ErrorCode) -> None:
     make_keys(tmp_path, 1)
 
-    with pytest.raises(ConfigError, match=complaint):
+    with raises(code, "--revoke"):
         revoke_keys(tmp_path, members)
 
     assert listed(tmp_path) == set()

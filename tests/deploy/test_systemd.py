@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from command_lines import commands_in, unknown_options
 
+from comlad_device import ATTACK_FAILED
+
 SYSTEMD = Path(__file__).parent.parent.parent / "deploy" / "systemd"
 UNITS = sorted(SYSTEMD.glob("*.service"))
 # /opt/comlad/bin of the units, in this environment.
@@ -84,6 +86,12 @@ def test_passes_keys_as_credentials(unit: Path) -> None:
         f"{file}:/etc/comlad/{place}/{file}" for file in ("ca.pem", "cert.pem", "key.pem", *own)
     ]
     assert "--keys ${CREDENTIALS_DIRECTORY}" in settings(unit)["ExecStart"][0]
+
+
+def test_a_failed_attack_is_not_restarted() -> None:
+    (statuses,) = settings(SYSTEMD / "comlad-byzantine@.service")["RestartPreventExitStatus"]
+
+    assert str(ATTACK_FAILED) in statuses.split()
 
 
 def test_a_restarted_server_resumes() -> None:

@@ -151,7 +151,7 @@ def test_a_command_says_which_devices_it_waits_for(tmp_path: Path) -> None:
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as run:
         assert run.stderr is not None
         lines = iter(run.stderr.readline, "")
-        said = any("still waiting for 1 devices, the first is 3" in line for line in lines)
+        said = any("still waiting for device 3" in line for line in lines)
         run.send_signal(signal.SIGINT)
         run.communicate(timeout=PATIENCE_S)
 

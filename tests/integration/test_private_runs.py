@@ -181,7 +181,7 @@ def test_a_killed_server_forgets_no_sent_round(tmp_path: Path) -> None:
 
 
 def test_kubernetes_only_simulates(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="keep no ledger"):
+    with pytest.raises(ConfigError, match="--ledger"):
         Deployment(read_experiment(private_tables("privacy={epsilon=1}")), data="{device}.csv")
 
     write_manifests(

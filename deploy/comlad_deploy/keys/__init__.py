@@ -1,7 +1,6 @@
-"""`comlad keys`: a certificate authority, and TLS keys for the server, devices and watcher."""
+"""`comlad keys`: a certificate authority (CA) and mTLS certificates for a cluster."""
 
 from comlad_deploy.keys._issue import (
-    IssuedKey,
     describe_keys,
     keys_as_json,
     list_revoked_keys,
@@ -9,11 +8,4 @@ from comlad_deploy.keys._issue import (
     revoke_keys,
 )
 
-__all__ = [
-    "IssuedKey",
-    "describe_keys",
-    "keys_as_json",
-    "list_revoked_keys",
-    "make_keys",
-    "revoke_keys",
-]
+__all__ = ["describe_keys", "keys_as_json", "list_revoked_keys", "make_keys", "revoke_keys"]

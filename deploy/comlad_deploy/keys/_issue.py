@@ -1,11 +1,12 @@
-"""Create the certificate authority of a cluster and a key for each of its members.
+"""Create a cluster's certificate authority (CA) and a key and certificate for each member.
 
-A second call creates what is missing or revoked, and keeps the rest. A certificate of the authority
-that would expire before a new key is replaced, with the same private key.
+Later calls keep existing keys and create only missing or revoked ones. If the CA certificate would
+expire before a new certificate, it is renewed with the same private key.
 """
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -38,12 +39,12 @@ _AUTHORITY_DAYS = 5 * 365
 
 @dataclass(frozen=True, slots=True)
 class IssuedKey:
-    """A private key with its certificate, in a directory that is copied to one host."""
+    """A private key and its certificate, in a directory to be copied to one host."""
 
     identity: Identity
     directory: Path
     expires: datetime
-    new: bool  # False if it existed before
+    new: bool  # False if the key already existed
 
 
 def make_keys(
@@ -55,71 +56,63 @@ def make_keys(
     renew: bool = False,
     now: datetime | None = None,
 ) -> list[IssuedKey]:
-    """Create the missing keys of a cluster.
+    """Create any missing keys, and return the keys of the server, the devices and the watcher.
 
     Args:
-        groups: Device ids, such as "0-3", of each host with several devices and one key.
-            Every other device gets a key of its own.
-        days: Validity of new certificates.
-        renew: Replace existing keys and certificates too, except those of the authority.
-        now: Start of the validity (default: the current time).
-
-    Returns:
-        The keys of the server, the devices and the watcher, in this order.
-
-    Raises:
-        ConfigError: An argument is out of range, existing files do not match each other,
-            or the directory cannot be written.
+        groups: Ranges of device IDs, such as "0-3", that share a host and a key.
+        days: The validity period of new certificates.
+        renew: Also replace existing keys and certificates, except the CA's.
+        now: The start of the validity period (default: the current time).
     """
-    require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be 1 to {_AUTHORITY_DAYS}")
+    require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
     identities = _identities(devices, groups)
     now, validity = now or datetime.now(UTC), timedelta(days=days)
-    try:
+    with _writing_to(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         authority = _authority(directory, now, validity)
         revoked = load_revocations(directory, authority, now).dates
         keys = []
         for identity in identities:
             own = directory / identity.directory
-            replace = renew or _is_revoked(own / "cert.pem", revoked)
+            file = own / "cert.pem"
+            replace = renew or (file.exists() and load_certificate(file).serial_number in revoked)
             keys.append(_make_key(own, identity, authority, now, validity, renew=replace))
         copy_to_server(directory)
-    except OSError as error:
-        raise ConfigError(f"{directory}: cannot be written ({error})") from error
     return keys
 
 
 def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> None:
-    """Revoke all keys of some members, such as "3,5-7,watcher".
+    """Revoke every key of the given members, such as "3,5-7,watcher".
 
-    A key of several devices is revoked as a whole. `make_keys` creates new keys for them.
-
-    Raises:
-        ConfigError: A member has no key, or the directory is not one of `make_keys`.
+    A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
     """
-    try:
+    with _writing_to(directory):
         revoke(directory, _load_authority(directory), members, now or datetime.now(UTC))
-    except OSError as error:
-        raise ConfigError(f"{directory}: cannot be written ({error})") from error
 
 
 def list_revoked_keys(directory: Path) -> list[RevokedKey]:
-    """The revoked keys that have not expired, by date."""
+    """List the revoked keys that have not expired yet, oldest revocation first."""
     now = datetime.now(UTC)
     revocations = load_revocations(directory, _load_authority(directory), now)
     return revoked_keys(directory, revocations, now)
 
 
+@contextmanager
+def _writing_to(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"cannot write to {directory} ({error})", code="unwritable") from error
+
+
 def _identities(devices: int, groups: Sequence[str]) -> list[Identity]:
-    require(1 <= devices <= 10**5, "--devices", devices, "must be 1 to 100000")
+    require(1 <= devices <= 10**5, "--devices", devices, "must be from 1 to 100000")
     ungrouped = set(range(devices))
     hosts: list[tuple[int, ...]] = []
     for group in groups:
         ids = parse_ids("--group", group)
-        if not ungrouped.issuperset(ids):
-            raise ConfigError(
-                f"--group {group}: must be devices from 0 to {devices - 1}, each in one group only"
-            )
+        requirement = f"must contain only ungrouped devices from 0 to {devices - 1}"
+        require(ungrouped.issuperset(ids), "--group", group, requirement)
         ungrouped.difference_update(ids)
         hosts.append(ids)
     hosts += [(device,) for device in ungrouped]
@@ -127,7 +120,7 @@ def _identities(devices: int, groups: Sequence[str]) -> list[Identity]:
 
 
 def _authority(directory: Path, now: datetime, validity: timedelta) -> Authority:
-    """Load the authority of this directory, or create one if the directory has no keys yet."""
+    """Load the CA, or create one if the directory has no keys yet."""
     file, key_file = directory / "ca.pem", directory / "ca.key"
     if file.exists() or key_file.exists():
         authority = _load_authority(directory)
@@ -145,29 +138,19 @@ def _authority(directory: Path, now: datetime, validity: timedelta) -> Authority
 
 def _load_authority(directory: Path) -> Authority:
     file, key_file = directory / "ca.pem", directory / "ca.key"
-    if not key_file.exists():
-        raise ConfigError(f"{key_file} is missing: must be the key of the ca.pem beside it")
     authority = Authority(load_key(key_file), load_certificate(file))
     if authority.certificate.public_key() != authority.key.public_key():
-        raise ConfigError(f"{key_file} must be the key of the ca.pem beside it")
+        raise ConfigError(f"{key_file} is not the private key of {file}", code="mismatch")
     return authority
 
 
 def _check_empty(directory: Path) -> None:
-    """Raise ConfigError if the directory has anything but empty key directories.
-
-    Those exist beforehand where each is a volume of its own.
-    """
+    """Allow only empty key directories, which already exist if each is a mounted volume."""
     expected = key_directories(directory)
     for entry in sorted(directory.iterdir()):
         if entry.name not in expected or any(entry.iterdir()):
-            raise ConfigError(
-                f"{directory}: has {entry.name} but no ca.pem: must be empty before the first use"
-            )
-
-
-def _is_revoked(file: Path, revoked: Collection[int]) -> bool:
-    return file.exists() and load_certificate(file).serial_number in revoked
+            message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
+            raise ConfigError(message, code="exists")
 
 
 def _make_key(
@@ -184,7 +167,8 @@ def _make_key(
     file, key_file = directory / "cert.pem", directory / "key.pem"
     if file.exists() != key_file.exists() and not renew:
         missing, present = (key_file, file) if file.exists() else (file, key_file)
-        raise ConfigError(f"{missing} is missing but {present.name} exists; --renew replaces both")
+        message = f"{missing} is missing but {present.name} exists; use --renew to replace both"
+        raise ConfigError(message, code="unreadable")
     if new := renew or not file.exists():
         if file.exists():
             save_replaced(directory.parent, file)
@@ -198,45 +182,36 @@ def _make_key(
 
 
 def describe_keys(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
-    """List the keys with their expiry dates and the revoked keys, and say what to copy where."""
+    """Describe the issued and revoked keys, and tell the user which files to copy."""
     paragraphs = []
     if keys:
-        paragraphs.append(_describe_issued(keys))
+        width = max(len(str(key.directory)) for key in keys)
+        paragraphs.append("\n".join(f"{key.directory!s:<{width}}  {_status(key)}" for key in keys))
     if revoked:
-        paragraphs.append(_describe_revoked(directory, revoked))
+        lines = [
+            f"revoked on {key.since:%Y-%m-%d}: the key of {key.identity}"
+            + ", for all of its devices" * (key.identity.count > 1)
+            for key in revoked
+        ]
+        lines.append(f"Copy {directory / 'server' / 'crl.pem'} to the server's key directory.")
+        paragraphs.append("\n".join(lines) + " It takes effect within seconds.")
     if keys:
         paragraphs.append(
-            "Copy to each host only its own directory, and pass it there as --keys.\n"
-            f"Keep {directory / 'ca.key'} here and secret: whoever has it can issue valid keys."
+            "Copy each directory only to its own host, and pass it as --keys there.\n"
+            f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
         )
     return "\n\n".join(paragraphs)
 
 
-def _describe_issued(keys: Sequence[IssuedKey]) -> str:
-    width = max(len(str(key.directory)) for key in keys)
-    now = datetime.now(UTC)
-    lines = []
-    for key in keys:
-        line = f"{key.directory!s:<{width}}  {'new' if key.new else 'kept'}, "
-        if key.expires < now:
-            lines.append(line + f"expired on {key.expires:%Y-%m-%d}; --renew replaces it")
-        else:
-            lines.append(line + f"valid until {key.expires:%Y-%m-%d}")
-    return "\n".join(lines)
-
-
-def _describe_revoked(directory: Path, revoked: Sequence[RevokedKey]) -> str:
-    lines = []
-    for key in revoked:
-        whole = ", for all of its devices" if key.identity.count > 1 else ""
-        lines.append(f"revoked on {key.since:%Y-%m-%d}: the key of {key.identity}{whole}")
-    file = directory / "server" / "crl.pem"
-    lines.append(f"Copy {file} to the server's keys: it refuses these keys within seconds.")
-    return "\n".join(lines)
+def _status(key: IssuedKey) -> str:
+    origin, date = "new" if key.new else "kept", f"{key.expires:%Y-%m-%d}"
+    if key.expires < datetime.now(UTC):
+        return f"{origin}, expired on {date}; use --renew to replace it"
+    return f"{origin}, valid until {date}"
 
 
 def keys_as_json(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
-    """The keys as a JSON object, for scripts."""
+    """Describe the issued and revoked keys as a JSON object."""
     entries = [
         {
             "name": key.identity.uri,
@@ -247,11 +222,7 @@ def keys_as_json(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[R
         for key in keys
     ]
     old = [
-        {
-            "name": key.identity.uri,
-            "since": key.since.isoformat(),
-            "until": key.expires.isoformat(),
-        }
+        {"name": key.identity.uri, "since": key.since.isoformat(), "until": key.expires.isoformat()}
         for key in revoked
     ]
     document = {"ca": str(directory / "ca.pem"), "keys": entries, "revoked": old}

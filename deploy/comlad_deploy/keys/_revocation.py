@@ -1,10 +1,10 @@
-"""Revoke keys: `crl.pem`, which the server reads.
+"""Maintain `crl.pem`, the certificate revocation list that the server reads.
 
-A key that was replaced is valid until it expires. `replaced.pem` has the certificates of such keys,
-so that they are revoked together with the current ones.
+A replaced key stays valid until it expires. `replaced.pem` keeps the certificates of such keys, so
+that revoking a member also revokes its earlier keys.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids
+from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids, unreadable
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
 from comlad_deploy.keys._x509 import (
@@ -29,7 +29,7 @@ _FILE = "crl.pem"
 
 @dataclass(frozen=True, slots=True)
 class RevokedKey:
-    """A key that the server refuses although its certificate has not expired."""
+    """A key that the server rejects even though its certificate has not expired."""
 
     identity: Identity
     since: datetime
@@ -37,14 +37,7 @@ class RevokedKey:
 
 
 def revoke(directory: Path, authority: Authority, members: str, now: datetime) -> None:
-    """Revoke all keys of some members.
-
-    Args:
-        members: Device ids or "watcher", such as "3,5-7,watcher".
-
-    Raises:
-        ConfigError: A member has no key.
-    """
+    """Revoke every key of the given members, such as "3,5-7,watcher"."""
     wanted, found = _parse_members(members), []
     without_key = set(wanted)
     for certificate in _issued(directory):
@@ -54,30 +47,36 @@ def revoke(directory: Path, authority: Authority, members: str, now: datetime) -
             without_key -= own
     if without_key:
         names = ", ".join(sorted(map(str, without_key))[:10])
-        raise ConfigError(f"--revoke {members}: {directory} has no key of {names}")
-    current = load_revocations(directory, authority, now)
-    dates = dict.fromkeys(found, now) | dict(current.dates)
-    if len(dates) > len(current.dates):
-        _write(directory, authority, RevocationList(current.number + 1, dates), now)
+        message = f"cannot revoke {members}: {directory} contains no key for {names}"
+        raise ConfigError(message, key="--revoke", code="missing")
+    _extend(directory, authority, load_revocations(directory, authority, now), found, now)
 
 
 def load_revocations(directory: Path, authority: Authority, now: datetime) -> RevocationList:
-    """Read the list; creates it if there is none, and adds keys that audits have revoked."""
+    """Load or create the revocation list, and add the keys of devices caught by audits."""
     if not (file := directory / _FILE).exists():
         _write(directory, authority, RevocationList(), now)
     current = read_revocation_list(file, to_pem(authority.certificate))
-    dates = dict.fromkeys(read_caught_keys(directory / SERVER.directory), now) | dict(current.dates)
-    if len(dates) > len(current.dates):
-        current = RevocationList(current.number + 1, dates)
-        _write(directory, authority, current, now)
-    return current
+    caught = read_caught_keys(directory / SERVER.directory)
+    return _extend(directory, authority, current, caught, now)
 
 
 def copy_to_server(directory: Path) -> None:
-    """Copy the list to the server's keys."""
+    """Copy the revocation list to the server's key directory."""
     server = directory / SERVER.directory
     if server.exists():
         write_bytes(server / _FILE, (directory / _FILE).read_bytes(), 0o644)
+
+
+def _extend(
+    directory: Path, authority: Authority, old: RevocationList, added: Iterable[int], now: datetime
+) -> RevocationList:
+    """Add serial numbers to the list, and write it if it has changed."""
+    dates = dict.fromkeys(added, now) | dict(old.dates)
+    if len(dates) == len(old.dates):
+        return old
+    _write(directory, authority, new := RevocationList(old.number + 1, dates), now)
+    return new
 
 
 def _write(
@@ -91,10 +90,11 @@ def _write(
 def _parse_members(members: str) -> set[Identity]:
     names = [name.strip() for name in members.split(",")]
     if SERVER.role in names:
-        raise ConfigError(
-            "--revoke server: must be devices or the watcher, since devices read no such list; "
-            "create all keys anew in another directory"
+        message = (
+            "the server's key cannot be revoked, because devices do not read the revocation list; "
+            "create new keys for all hosts in a different directory"
         )
+        raise ConfigError(message, key="--revoke")
     if names == [WATCHER.role]:
         return {WATCHER}
     ids = parse_ids("--revoke", ",".join(name for name in names if name != WATCHER.role))
@@ -103,7 +103,7 @@ def _parse_members(members: str) -> set[Identity]:
 
 
 def revoked_keys(directory: Path, revocations: RevocationList, now: datetime) -> list[RevokedKey]:
-    """The revoked keys that have not expired, by date."""
+    """List the revoked keys that have not expired yet, oldest revocation first."""
     dates = revocations.dates
     keys = {
         each.serial_number: RevokedKey(
@@ -116,7 +116,7 @@ def revoked_keys(directory: Path, revocations: RevocationList, now: datetime) ->
 
 
 def save_replaced(directory: Path, file: Path) -> None:
-    """Save the certificate in a file that is about to be replaced; an invalid one is dropped."""
+    """Append a certificate to replaced.pem before it is overwritten, unless it is invalid."""
     with suppress(ConfigError):
         data = to_pem(load_certificate(file))
         with (directory / "replaced.pem").open("ab") as replaced:
@@ -132,4 +132,4 @@ def _issued(directory: Path) -> Iterator[x509.Certificate]:
         try:
             yield from x509.load_pem_x509_certificates(replaced.read_bytes())
         except ValueError as error:
-            raise ConfigError(f"{replaced} must be a list of certificates ({error})") from error
+            raise unreadable(replaced, error) from error

@@ -1,4 +1,4 @@
-"""X.509 certificates, private keys and revocation lists: their contents, and their PEM files."""
+"""Issue, encode and load X.509 certificates, private keys and revocation lists."""
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from comlad.config import SERVER_NAME, Identity, parse_identity
+from comlad.config import SERVER_NAME, Identity, parse_identity, unreadable
 from comlad.errors import ConfigError
 from comlad_server.certificates import RevocationList
 
-# Hosts with slow clocks must not reject a new certificate as not valid yet.
+# Backdating lets hosts whose clock is slightly behind accept a new certificate.
 _BACKDATED = timedelta(hours=1)
 
 
@@ -34,10 +34,9 @@ class Authority:
 def issue_authority(
     key: ec.EllipticCurvePrivateKey, now: datetime, validity: timedelta
 ) -> x509.Certificate:
-    """Issue the authority's own certificate.
+    """Issue the CA's self-signed certificate.
 
-    Its name depends on the key only, so that certificates signed earlier are valid under a
-    renewed certificate of the authority, and the other way round.
+    Its name depends only on the key, so the original and renewed certificates are interchangeable.
     """
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     name = _name(f"comlad authority {identifier.digest.hex()[:16]}")
@@ -56,10 +55,7 @@ def issue_certificate(
     now: datetime,
     validity: timedelta,
 ) -> x509.Certificate:
-    """Issue a TLS certificate: for the server a server's, for everyone else a client's.
-
-    It expires no later than the authority's.
-    """
+    """Issue a TLS server or client certificate that expires no later than the CA certificate."""
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     purpose = ExtendedKeyUsageOID.CLIENT_AUTH
     if identity.role == "server":
@@ -81,7 +77,7 @@ def issue_certificate(
 def issue_revocation_list(
     authority: Authority, revocations: RevocationList, now: datetime
 ) -> x509.CertificateRevocationList:
-    """Issue a certificate revocation list, which is valid for as long as the authority."""
+    """Issue a certificate revocation list, valid for as long as the CA certificate."""
     signer = authority.certificate
     builder = (
         x509.CertificateRevocationListBuilder()
@@ -98,7 +94,7 @@ def issue_revocation_list(
 
 
 def identity_of(certificate: x509.Certificate) -> Identity:
-    """The identity in a certificate of `issue_certificate`."""
+    """Read the identity from a certificate created by `issue_certificate`."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     return parse_identity(uri)
@@ -107,28 +103,28 @@ def identity_of(certificate: x509.Certificate) -> Identity:
 def to_pem(
     item: x509.Certificate | x509.CertificateRevocationList | ec.EllipticCurvePrivateKey,
 ) -> bytes:
-    """PEM encoding; a private key is not encrypted."""
+    """Encode as PEM. Private keys are not encrypted."""
     if isinstance(item, ec.EllipticCurvePrivateKey):
         return item.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return item.public_bytes(Encoding.PEM)
 
 
 def load_certificate(path: Path) -> x509.Certificate:
-    """Read a certificate; raises ConfigError if the file has none."""
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{path} must be a certificate ({error})") from error
+        raise unreadable(path, error) from error
 
 
 def load_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """Read a private key; raises ConfigError if the file has none of the expected type."""
     try:
         key = load_pem_private_key(path.read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
-        raise ConfigError(f"{path} must be a private key ({error})") from error
+        raise unreadable(path, error) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{path} must be an elliptic-curve key, as comlad keys creates them")
+        raise ConfigError(
+            f"{path} is not an elliptic-curve key from comlad keys", code="wrong-type"
+        )
     return key
 
 

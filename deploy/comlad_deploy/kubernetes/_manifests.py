@@ -1,13 +1,12 @@
-"""Fill in the templates of the manifests, which keep their comments for whoever edits them."""
+"""Render the Kubernetes manifests from templates, whose comments help users to edit them."""
 
 import json
 import re
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from string import Template
 
 from comlad.config import require, write_ids
 from comlad.datasets import is_on_devices
@@ -16,25 +15,20 @@ from comlad.experiment import Command, Experiment, process_groups
 from comlad.problems import NeuralNetwork
 from comlad_deploy.files import write_bytes, write_text
 from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles
+from comlad_deploy.templates import TEMPLATES, Values, render
 
-_TEMPLATES = Path(__file__).with_name("templates")
 _CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", "readOnly": True}}
-
-
-class _Template(Template):
-    delimiter = "@"  # the shell has $
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """An experiment in a cluster. Invalid fields raise ConfigError.
+    """An experiment and the settings for running it in a Kubernetes cluster.
 
     Args:
-        experiment: The experiment.
-        namespace: Of all objects; a namespace has one run at a time.
-        image: Of all pods; None: comlad with this version as its tag.
-        data: The devices' own samples on the volume, with {device} in place of the id.
-        files: Files that the experiment needs and does not name, such as imported modules.
+        namespace: The Kubernetes namespace, which holds one run at a time.
+        image: The container image (default: comlad:VERSION).
+        data: The path of each device's local data on the volume, with {device} for its ID.
+        files: Additional files that the experiment needs, such as imported modules.
     """
 
     experiment: Experiment
@@ -45,36 +39,36 @@ class Deployment:
 
     def __post_init__(self) -> None:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
-        requirement = "must be up to 63 small letters, digits, and hyphens between them"
-        require(is_name, "--namespace", self.namespace, requirement)
+        hint = "use at most 63 lowercase letters, digits and inner hyphens"
+        require(is_name, "--namespace", self.namespace, "must be a valid Kubernetes name", hint)
         if isinstance(self.experiment.attack, Command):
-            raise ConfigError("[attack] command: must be a kind, since pods run comlad-byzantine")
+            message = "[attack] command is not supported on Kubernetes; use [attack] kind instead"
+            raise ConfigError(message, key="attack.command", code="conflict")
         if not is_on_devices(self.experiment.problem):
-            requirement = 'must be left out unless [problem] data = "devices"'
-            require(self.data is None, "--data", self.data, requirement)
+            if self.data is not None:
+                message = '--data requires an experiment with [problem] data = "devices"'
+                raise ConfigError(message, key="--data", code="conflict")
         elif (privacy := self.experiment.privacy) is not None and privacy.mode != "simulated":
-            raise ConfigError(
-                '[privacy] must have mode = "simulated" here: these pods keep no ledger, and one '
-                "volume has the data of all; to protect it, each owner runs comlad-device --ledger"
+            message = (
+                'Kubernetes supports only [privacy] mode = "simulated", because one volume holds '
+                "all the data; for real protection, each data owner must run comlad-device --ledger"
             )
+            raise ConfigError(message, key="privacy.mode", code="conflict")
         elif "{device}" not in self.own_entry:
-            raise ConfigError(
-                f"--data {self.data or 'is missing'}: must begin with a file or directory of each "
-                "device on the volume, such as 'device-{device}.csv'"
+            message = (
+                "--data must start with a separate file or directory for each device, such as "
+                "'device-{device}.csv' or 'site-{device}/samples.csv'"
             )
+            raise ConfigError(message, key="--data")
 
     @property
     def own_entry(self) -> str:
-        """The file or directory of the volume that has a device's own samples."""
+        """The top-level file or directory on the volume that holds a device's local data."""
         return re.split("[/:]", self.data or "")[0]
 
 
 def write_manifests(deployment: Deployment, out: Path) -> str:
-    """Write the manifests and the experiment's files; returns a text with the next commands.
-
-    Raises:
-        ConfigError: A file cannot be read or written, or is too large.
-    """
+    """Write the manifests and the experiment's files; return the commands that start the run."""
     experiment = deployment.experiment
     files = PodFiles(experiment, deployment.files)
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
@@ -82,39 +76,39 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     jobs = {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids}
     is_network = isinstance(experiment.problem, NeuralNetwork)
     paths = [f"files/{name}" for name in sorted(files.copied)]
-    values = {
+    values: Values = {
         "namespace": json.dumps(deployment.namespace),
         "image": json.dumps(deployment.image or f"comlad:{version('comlad')}"),
         "files": json.dumps(paths),
         "code": json.dumps([path for path in paths if path.endswith(".py")]),
-        "secrets": "\n".join(f"devices comlad-{name} {_words(ids)}" for name, ids in jobs.items()),
+        "secrets": [f"devices comlad-{name} {_words(ids)}" for name, ids in jobs.items()],
         # Importing PyTorch alone takes 216 MiB.
         "server_request": "1Gi" if is_network else "256Mi",
         "server_limit": "4Gi" if is_network else "1Gi",
         "device_request": "512Mi" if is_network else "96Mi",
         "device_limit": "1Gi" if is_network else "256Mi",
-        "mounts": _items(12, _mounts(files)),
-        "volumes": _items(8, [_CLAIM] if files.on_volume else []),
+        "mounts": _yaml(_mounts(files)),
+        "volumes": _yaml([_CLAIM] if files.on_volume else []),
     }
-    for path in [*_TEMPLATES.glob("*.yaml"), _TEMPLATES / "secrets.sh"]:
-        template, documents = _Template(path.read_text("utf-8")), [values]
+    for path in (TEMPLATES / "kubernetes").iterdir():
+        documents = [values]
         if path.name == "devices.yaml":
             documents = [values | _job(deployment, files, *job) for job in jobs.items()]
-        write_text(out / path.name, "---\n".join(map(template.substitute, documents)))
+        write_text(out / path.name, "---\n".join(f"{render(path, each)}\n" for each in documents))
     (out / "files").mkdir(exist_ok=True)
     for name, contents in files.copied.items():
         write_bytes(out / "files" / name, contents, 0o644)
     return _describe(deployment, files, byzantine, out)
 
 
-def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int]) -> dict[str, str]:
-    """The values of devices.yaml for the Job "devices" or "byzantine"."""
-    # Only attackers get the experiment, with its seed and data: some compute what all others send.
+def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int]) -> Values:
+    """The template values of devices.yaml for the Job "devices" or "byzantine"."""
+    # Only attackers get the experiment's seed and data, which omniscient attacks need.
     attacks = name == "byzantine"
     options = ["--experiment=/etc/comlad/experiment.toml"] if attacks else []
     mounts = _mounts(files) if attacks else []
     volumes: list[object] = [_CLAIM] if mounts or deployment.data else []
-    init_mounts, copy = [], ""
+    init_mounts, own_data = [], []
     if deployment.data is not None:
         own = {"name": "own", "mountPath": "/own"}
         options.append(f"--data=/own/{deployment.data}")
@@ -124,32 +118,31 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
         volumes.append({"name": "own", "emptyDir": {}})
         init_mounts = [own, {"name": "data", "mountPath": VOLUME, "readOnly": True}]
         parts = f"{VOLUME}/{deployment.own_entry}".split("{device}")
-        copy = f"\n{' ' * 14}cp -R {'${device}'.join(map(shlex.quote, parts))} /own/"
+        own_data = ["${device}".join(map(shlex.quote, parts))]
     return {
         "job": f"comlad-{name}",
         "program": "comlad-byzantine" if attacks else "comlad-device",
         "config_map": "comlad-experiment" if attacks else "comlad-code",
         "count": str(len(ids)),
         "ids": _words(ids),
-        "copy": copy,
-        "options": _items(12, options),
-        "init_mounts": _items(12, init_mounts),
-        "mounts": _items(12, mounts),
-        "volumes": _items(8, volumes),
+        "own_data": own_data,
+        "options": _yaml(options),
+        "init_mounts": _yaml(init_mounts),
+        "mounts": _yaml(mounts),
+        "volumes": _yaml(volumes),
     }
 
 
 def _mounts(files: PodFiles) -> list[object]:
-    """Mounts of only those files of the volume that the experiment names."""
+    """Mount only the files that the experiment refers to, not the whole volume."""
     return [
         {"name": "data", "mountPath": f"{VOLUME}/{path}", "subPath": path, "readOnly": True}
         for path in sorted(files.on_volume)
     ]
 
 
-def _items(indent: int, items: Iterable[object]) -> str:
-    """Further items of a YAML list, to be appended to its last line. JSON is valid YAML."""
-    return "".join(f"\n{' ' * indent}- {json.dumps(item)}" for item in items)
+def _yaml(items: Sequence[object]) -> list[str]:
+    return [json.dumps(item) for item in items]  # JSON is valid YAML
 
 
 def _words(ids: Sequence[int]) -> str:

@@ -1,4 +1,4 @@
-"""The experiment of a cluster, and the files that its pods need."""
+"""Resize an experiment for a cluster, and collect the files that its pods need."""
 
 import re
 from collections.abc import Sequence
@@ -11,9 +11,9 @@ from comlad.config import is_reference, read_toml, require, unreadable
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment_file, write_experiment
 
-# Where pods find the files of the claim comlad-data.
+# The mount point of the PersistentVolumeClaim comlad-data.
 VOLUME = "/data"
-# The keys of so many devices fit into a Secret. It holds 1 MiB, as does a ConfigMap.
+# A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
 _MAX_DEVICES, _MAX_BYTES = 1000, 10**6
 _EXAMPLE = Path(__file__).with_name("example.toml")
 
@@ -21,16 +21,9 @@ _EXAMPLE = Path(__file__).with_name("example.toml")
 def sized_experiment(
     file: Path | None, count: int | None, byzantine: int | None, assignments: Sequence[str] = ()
 ) -> Experiment:
-    """Read an experiment for another number of devices.
+    """Read an experiment (default: the example), optionally with different device counts.
 
-    Args:
-        file: None: the example.
-        count: N; a quorum remains the same fraction of it. None: as in the file.
-        byzantine: The number of Byzantine devices. None: as in the file.
-        assignments: From --set; they override the rest.
-
-    Raises:
-        ConfigError: The experiment is invalid, or has too many devices.
+    The quorum is scaled with `count`. The `assignments` from --set are applied last.
     """
     file, sizes = file or _EXAMPLE, []
     if count is not None:
@@ -41,21 +34,17 @@ def sized_experiment(
     if byzantine is not None:
         sizes.append(f"devices.byzantine={byzantine}")
     experiment = read_experiment_file(file, [*sizes, *assignments])
-    requirement = f"must be at most {_MAX_DEVICES}, whose keys fit into a Secret"
-    count = experiment.devices.count
-    require(count <= _MAX_DEVICES, "--devices", count, requirement)
+    count, hint = experiment.devices.count, "more keys do not fit into a Kubernetes Secret"
+    require(count <= _MAX_DEVICES, "--devices", count, f"must be at most {_MAX_DEVICES}", hint)
     return experiment
 
 
 class PodFiles:
-    """The files that an experiment names, with paths that are valid in pods.
+    """The files that an experiment refers to, with their paths rewritten for the pods.
 
     Attributes:
-        copied: The contents of the files of one directory by name, with experiment.toml.
-        on_volume: Paths below `VOLUME`, relative to it.
-
-    Raises:
-        ConfigError: A file cannot be read, or does not fit into a ConfigMap.
+        copied: The contents of each file in the ConfigMap, including experiment.toml, by name.
+        on_volume: The paths of the files on the data volume, relative to `VOLUME`.
     """
 
     def __init__(self, experiment: Experiment, others: Sequence[Path]) -> None:
@@ -67,11 +56,11 @@ class PodFiles:
             self._copy(path)
 
     def _relocated(self, value: Any) -> Any:
-        """Nested tables with other paths; `read_experiment_file` has made them all absolute."""
+        """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
         match value:
             case dict():
                 return {key: self._relocated(each) for key, each in value.items()}
-            case list():  # texts in a list are names of columns or classes
+            case list():  # strings in a list are column or class names, not paths
                 return [self._relocated(each) if isinstance(each, dict) else each for each in value]
             case str() if value.startswith("/") and is_reference(value):
                 path, _, name = value.rpartition(":")
@@ -83,19 +72,22 @@ class PodFiles:
         return value
 
     def _copy(self, path: Path) -> str:
-        """Add a file; returns its path relative to the experiment's."""
+        """Add a file to the ConfigMap, and return its path relative to experiment.toml."""
         if not re.fullmatch(r"[\w.-]+", path.name, re.ASCII):
-            raise ConfigError(f"{path}: must have a name of letters, digits, '.', '-' and '_'")
+            raise ConfigError(
+                f"rename {path}: a ConfigMap allows only A-Z, a-z, 0-9, '.', '-', '_'"
+            )
         others = sum(len(data) for name, data in self.copied.items() if name != path.name)
         try:
             if path.is_dir() or others + path.stat().st_size > _MAX_BYTES:
                 raise ConfigError(
-                    f"{path} does not fit into a ConfigMap, which holds files of 1 MB in all: must "
-                    f"be named {VOLUME}/{path.name}, and uploaded as docs/kubernetes.md says"
+                    f"{path} does not fit into a ConfigMap (1 MB in total); upload it to the data "
+                    f"volume and refer to it as {VOLUME}/{path.name} (see docs/kubernetes.md)"
                 )
             contents = path.read_bytes()
         except OSError as error:
             raise unreadable(path, error) from error
         if self.copied.setdefault(path.name, contents) != contents:
-            raise ConfigError(f"{path}: must not have the name of another file of the experiment")
+            message = f"rename {path}: the experiment already has a different file with that name"
+            raise ConfigError(message, code="conflict")
         return f"./{path.name}"

@@ -7,4 +7,4 @@ datasources:
     url: http://prometheus:9090
     isDefault: true
     jsonData:
-      timeInterval: 5s  # scrape_interval of prometheus.yml
+      timeInterval: 5s  # must match scrape_interval in prometheus.yml

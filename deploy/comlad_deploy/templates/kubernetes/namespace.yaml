@@ -3,5 +3,5 @@ kind: Namespace
 metadata:
   name: @namespace
   labels:
-    # Only pods that satisfy the strictest of Kubernetes' security profiles are admitted.
+    # Admit only pods that meet the strictest Pod Security Standard.
     pod-security.kubernetes.io/enforce: restricted

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Prints the Secrets of the pods, from the directory that `comlad keys` wrote:
+# Prints the pods' Secrets, given the directory that `comlad keys` created:
 #
 #     sh secrets.sh KEYS | kubectl apply --server-side -f -
 #
-# Without --server-side a Secret is copied into an annotation, which holds fewer than 200 keys.
-# No Secret has ca.key.
+# Without --server-side, kubectl copies each Secret into an annotation, which fits fewer than 200
+# keys. The CA's private key, ca.key, is never included.
 set -eu
 keys=$1
 

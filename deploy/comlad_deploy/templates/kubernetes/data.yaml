@@ -1,15 +1,15 @@
-# A volume for large files and the devices' own data, and a pod through which to fill it:
+# A volume for large files and the devices' local data, and a pod for uploading them:
 #
 #     kubectl -n @namespace cp DIRECTORY/. comlad-upload:/data
 #
-# Not in kustomization.yaml, so that the data outlast a run.
+# This file is not listed in kustomization.yaml, so deleting a run keeps the data.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: comlad-data
   namespace: @namespace
 spec:
-  accessModes: [ReadWriteMany]  # ReadWriteOnce will do on one node, as in kind
+  accessModes: [ReadWriteMany]  # ReadWriteOnce is enough on a single node, as with kind
   resources:
     requests:
       storage: 10Gi

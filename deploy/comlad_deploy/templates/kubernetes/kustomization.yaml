@@ -3,7 +3,7 @@ kind: Kustomization
 
 namespace: @namespace
 
-# Without namespace.yaml: deleting a run must not delete the keys.
+# namespace.yaml is omitted, so that deleting a run does not delete the Secrets.
 resources:
   - server.yaml
   - devices.yaml

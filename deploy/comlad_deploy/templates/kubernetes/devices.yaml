@@ -1,4 +1,4 @@
-# A pod for each device that runs @program.
+# One pod per device, running @program.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -6,7 +6,7 @@ metadata:
 spec:
   completionMode: Indexed
   completions: @count
-  parallelism: @count  # all at once: a run begins when every device is connected
+  parallelism: @count  # all at once, because the run starts when every device has connected
   backoffLimitPerIndex: 20
   podFailurePolicy:
     rules:
@@ -15,7 +15,7 @@ spec:
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      # Exit status 2: an option is invalid, so that a restart does not help.
+      # Exit status 2: an option is invalid, so a restart would not help.
       - action: FailIndex
         onExitCodes:
           containerName: device
@@ -46,8 +46,8 @@ spec:
             matchLabels:
               app.kubernetes.io/name: comlad
               app.kubernetes.io/component: device
-      # All pods of a Job share one template, so the Secret holds the keys of all its devices.
-      # Only this step mounts it; the device mounts the copy of its own key, and of its own data.
+      # All pods of a Job share one template, so the Secret holds the keys of all its devices. Only
+      # this init container mounts it. The device container gets a copy of its own key and data.
       initContainers:
         - name: key
           image: @image
@@ -61,7 +61,8 @@ spec:
               device=$1
               cp "/all/ca.pem" /keys/ca.pem
               cp "/all/device-$device.cert.pem" /keys/cert.pem
-              cp "/all/device-$device.key.pem" /keys/key.pem@copy
+              cp "/all/device-$device.key.pem" /keys/key.pem
+              cp -R @own_data /own/
           resources:
             requests:
               cpu: 10m
@@ -79,7 +80,8 @@ spec:
               mountPath: /all
               readOnly: true
             - name: key
-              mountPath: /keys@init_mounts
+              mountPath: /keys
+            - @init_mounts
       containers:
         - name: device
           image: @image
@@ -87,11 +89,12 @@ spec:
           command: [@program]
           args:
             - --server=comlad-server:5757
-            - --keys=/keys       # the certificate names the device
+            - --keys=/keys       # the certificate contains the device ID
             - --code=/etc/comlad
-            - --log-format=json@options
+            - --log-format=json
+            - @options
           env:
-            - name: XDG_STATE_HOME  # the state of a local optimizer outlives the container
+            - name: XDG_STATE_HOME  # keeps the local optimizer's state across container restarts
               value: /state
           resources:
             requests:
@@ -115,7 +118,8 @@ spec:
             - name: state
               mountPath: /state
             - name: tmp
-              mountPath: /tmp@mounts
+              mountPath: /tmp
+            - @mounts
       volumes:
         - name: files
           configMap:
@@ -132,4 +136,5 @@ spec:
         - name: key
           emptyDir:
             medium: Memory
-            sizeLimit: 1Mi@volumes
+            sizeLimit: 1Mi
+        - @volumes

@@ -1,5 +1,5 @@
-# Lets a Prometheus of the Prometheus Operator find the server's metrics. Not in kustomization.yaml,
-# since other clusters do not know this kind.
+# Lets the Prometheus Operator discover the server's metrics. This file is not listed in
+# kustomization.yaml, because clusters without the operator do not support PodMonitor.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -1,5 +1,5 @@
-# All traffic of comlad's pods is forbidden except what follows. Ignored if the cluster's network
-# plug-in does not enforce policies.
+# Denies all traffic to and from comlad's pods, except as allowed below. Has no effect unless the
+# cluster's network plug-in enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

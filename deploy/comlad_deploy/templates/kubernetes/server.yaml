@@ -3,7 +3,7 @@ kind: Service
 metadata:
   name: comlad-server
 spec:
-  # An address that does not change when the pod moves: devices reconnect without a DNS query.
+  # The address stays the same when the pod moves, so devices reconnect without a DNS query.
   type: ClusterIP
   selector:
     app.kubernetes.io/name: comlad
@@ -23,7 +23,7 @@ metadata:
 spec:
   serviceName: comlad-server
   replicas: 1            # a run has one server; a new pod resumes from the last checkpoint
-  podManagementPolicy: Parallel  # else a pod that crashes is not replaced by a corrected one
+  podManagementPolicy: Parallel  # otherwise a crashing pod is never replaced after a fix
   selector:
     matchLabels:
       app.kubernetes.io/name: comlad
@@ -37,10 +37,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9464"
     spec:
-      shareProcessNamespace: true  # as process 1 the server would ignore SIGTERM while it starts
+      shareProcessNamespace: true  # as PID 1, the server would ignore SIGTERM during startup
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60  # for the checkpoint of a large model
+      terminationGracePeriodSeconds: 60  # time to checkpoint a large model
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -60,7 +60,7 @@ spec:
             - --keys=/keys/server
             - --out=/out/run
             - --resume
-            - --hold     # for late devices, and until the results are copied
+            - --hold     # keep running for late devices, and so that the results can be copied
             - --log-format=json
           ports:
             - name: training
@@ -74,7 +74,7 @@ spec:
               port: metrics
             periodSeconds: 2
             failureThreshold: 150
-          # Not /health, which fails after the run: late devices must still get through.
+          # /health would fail once the run has ended, but late devices must still reach the server.
           readinessProbe:
             httpGet:
               path: /metrics
@@ -114,7 +114,8 @@ spec:
             - name: out
               mountPath: /out
             - name: tmp
-              mountPath: /tmp@mounts
+              mountPath: /tmp
+            - @mounts
       volumes:
         - name: experiment
           configMap:
@@ -132,9 +133,10 @@ spec:
             sizeLimit: 16Mi
         - name: out
           persistentVolumeClaim:
-            claimName: comlad-results@volumes
+            claimName: comlad-results
+        - @volumes
 ---
-# Not a template of the StatefulSet, whose volume would outlast it, with the old run's checkpoints.
+# Not a volumeClaimTemplate: that volume would outlive the StatefulSet and keep old checkpoints.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
