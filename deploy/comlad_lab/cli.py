@@ -37,12 +37,10 @@ def main(arguments: list[str] | None = None) -> None:
     except BrokenPipeError:  # for example when piped into head
         sys.stderr.close()
         sys.exit(1)
-    except OSError as error:  # for example a full disk
-        print(f"comlad: {error}", file=sys.stderr)
-        sys.exit(1)
-    except Exception as error:  # for example from a custom component
+    except Exception as error:  # for example a full disk, or a bug in a custom component
         logger.debug("failed", exc_info=True)
-        print(f"comlad: {describe_exception(error)}", file=sys.stderr)
+        reason = error if isinstance(error, OSError) else describe_exception(error)
+        print(f"comlad: {reason}", file=sys.stderr)
         sys.exit(1)
 
 

@@ -14,7 +14,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-__all__ = ["COLORS", "LAYERS", "StyledFigure", "drawing", "label_ends"]
+__all__ = ["COLORS", "LAYERS", "CurveEnd", "StyledFigure", "drawing", "label_ends"]
 
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
@@ -53,6 +53,9 @@ _STYLE: Any = {  # matplotlib's own type lists every key
 _LABEL_WIDTH = 24
 _LINE_INCHES = 0.165
 
+# The last value, the label, the color and the line style of a curve.
+CurveEnd = tuple[float, str, str, Any]
+
 
 class StyledFigure(Figure):
     """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
@@ -77,42 +80,27 @@ def drawing(path: Path | None, size: tuple[float, float]) -> Iterator[StyledFigu
         figure.savefig(path, metadata={"CreationDate": None} if path.suffix == ".pdf" else None)
 
 
-def label_ends(
-    axes: Axes, ends: Sequence[tuple[float, str, str]], dashes: Sequence[Any] = ()
-) -> None:
-    """Label curves to the right of the axes, near their ends and without overlaps.
-
-    Args:
-        ends: The last value, the label and the color of each curve.
-        dashes: The line style of each curve; a sample is drawn before its label.
-    """
+def label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
+    """Label curves to the right of the axes, near their ends and without overlaps."""
     if not ends:
         return
-    texts = [
-        "\n".join(fill(line, _LABEL_WIDTH) for line in text.splitlines()) for _, text, _ in ends
-    ]
-    extent = axes.get_window_extent()
-    pitch = (
-        _LINE_INCHES * axes.figure.dpi / extent.height * max(text.count("\n") + 1 for text in texts)
+    values, labels, colors, dashes = zip(*ends, strict=True)
+    texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
+    extent, lines = axes.get_window_extent(), max(text.count("\n") + 1 for text in texts)
+    inch, pitch = (
+        axes.figure.dpi / extent.width,
+        _LINE_INCHES * axes.figure.dpi / extent.height * lines,
     )
-    points = axes.transData.transform([(1.0, value) for value, _, _ in ends])
+    points = axes.transData.transform([(1.0, value) for value in values])
     heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
-    for (_, _, color), text, y in zip(ends, texts, heights, strict=True):
-        axes.annotate(
-            text,
-            (1, y),
-            xycoords="axes fraction",
-            xytext=(36 if dashes else 9, 0),
-            textcoords="offset points",
-            va="center",
-            color=color,
-            fontweight="bold",
-        )
-    inch = axes.figure.dpi / extent.width
-    for (_, _, color), dash, y in zip(ends, dashes, heights, strict=False):
-        x = 1 + 0.1 * inch, 1 + 0.44 * inch
-        style = {"color": color, "linestyle": dash, "clip_on": False}
-        axes.add_line(Line2D(x, (y, y), transform=axes.transAxes, **style))
+    for text, color, dash, y in zip(texts, colors, dashes, heights, strict=True):
+        style: dict[str, Any] = {"color": color, "transform": axes.transAxes, "clip_on": False}
+        x = 1 + (0.5 if show_dashes else 0.125) * inch
+        axes.text(x, y, text, va="center", fontweight="bold", **style)
+        if show_dashes:
+            axes.add_line(
+                Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
+            )
 
 
 def _spread(heights: Sequence[float], pitch: float) -> list[float]:

@@ -1,22 +1,24 @@
-"""Show the progress of a run in a notebook, on a terminal, or as plain lines."""
+"""Show the progress of a run or study in a notebook, on a terminal, or as plain lines."""
 
 import logging
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from html import escape
 from importlib.util import find_spec
 from threading import Event, Thread
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:  # rich is optional
-    from rich.table import Table
+__all__ = ["progress", "progress_bar"]
 
-__all__ = ["is_notebook", "notebook_bar", "progress"]
+# Updates the display with the number of finished steps and a description.
+Show = Callable[[int, str], object]
 
 _REFRESH_S = 0.2
 _LINE_S = 30.0
+_FORMATS = {"loss": ".4g", "accuracy": ".3f", "perplexity": ".4g"}
 
 
 @contextmanager
@@ -27,67 +29,78 @@ def progress(
 
     Without a terminal, only a slow run prints progress: one line every 30 seconds.
     """
-    if hidden:
+    display = None if hidden else progress_bar(rounds) or (_lines(rounds) if is_slow else None)
+    if display is None:
         yield lambda event: None
         return
-    line = _Line(name, rounds)
-    with _observing_evaluations(line), ExitStack() as stack:
-        if is_notebook():
-            line.show = stack.enter_context(notebook_bar(rounds))
-        elif sys.stderr.isatty() and find_spec("rich"):
-            from rich.console import Console
-            from rich.live import Live
+    done, texts = 0, {"name": name}
 
-            console = Console(stderr=True)
-            stack.enter_context(Live(console=console, get_renderable=line.table, transient=True))
-        elif is_slow:
-            stack.enter_context(_printing(line))
-        yield line.watch
+    def watch(event: dict[str, Any]) -> None:
+        nonlocal done
+        if event.get("event") == "round":
+            done, values = event["round"] + 1, {**event.get("metrics", {}), **event}
+            for metric in filter(values.__contains__, _FORMATS):
+                value = math.nan if values[metric] is None else values[metric]
+                texts[metric] = f"{metric} {value:{_FORMATS[metric]}}"
+            show(done, ", ".join(texts.values()))
+
+    def show_evaluation(record: logging.LogRecord) -> bool:
+        show(done, ", ".join([*texts.values(), record.getMessage()]))
+        return False
+
+    logger = logging.getLogger("comlad.evaluation")  # long evaluations log their progress
+    with display as show:
+        show(done, name)
+        logger.setLevel(logging.INFO)
+        logger.addFilter(show_evaluation)
+        try:
+            yield watch
+        finally:
+            logger.removeFilter(show_evaluation)
+            logger.setLevel(logging.NOTSET)
+
+
+def progress_bar(total: int) -> AbstractContextManager[Show] | None:
+    """A progress bar for the notebook or terminal; None if there is neither."""
+    if "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel"):
+        return _notebook_bar(total)
+    return _terminal_bar(total) if sys.stderr.isatty() and find_spec("rich") else None
 
 
 @contextmanager
-def _printing(line: "_Line") -> Iterator[None]:
+def _terminal_bar(total: int) -> Iterator[Show]:
+    from rich import progress as bars
+    from rich.console import Console
+
+    columns = bars.BarColumn(16), bars.MofNCompleteColumn(), bars.TimeRemainingColumn()
+    description = bars.TextColumn("{task.description}", markup=False)
+    with bars.Progress(*columns, description, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("", total=total)
+        yield lambda done, text: bar.update(task, completed=done, description=text)
+
+
+@contextmanager
+def _lines(rounds: int) -> Iterator[Show]:
+    started, ended, line = time.monotonic(), Event(), ""
+
+    def show(done: int, text: str) -> None:
+        nonlocal line
+        line = f"{done} of {rounds} rounds: {text}"
+
     def repeat() -> None:
         while not ended.wait(_LINE_S):
-            print(f"{line.seconds}, {line.done} of {line.rounds} rounds: {line}", file=sys.stderr)
+            print(f"{time.monotonic() - started:.0f} s, {line}", file=sys.stderr)
 
-    ended = Event()
     Thread(target=repeat, daemon=True).start()
     try:
-        yield
+        yield show
     finally:
         ended.set()
 
 
 @contextmanager
-def _observing_evaluations(line: "_Line") -> Iterator[None]:
-    """Redirect the progress messages of long evaluations into the line."""
-
-    def take(record: logging.LogRecord) -> bool:
-        line.evaluation = record.getMessage()
-        return False
-
-    logger = logging.getLogger("comlad.evaluation")
-    level = logger.level
-    logger.setLevel(logging.INFO)
-    logger.addFilter(take)
-    try:
-        yield
-    finally:
-        logger.removeFilter(take)
-        logger.setLevel(level)
-
-
-def is_notebook() -> bool:
-    return "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel")
-
-
-@contextmanager
-def notebook_bar(total: int) -> Iterator[Callable[[int, str], None]]:
-    """Show a progress bar in a notebook; yields a function that takes the count and a text.
-
-    The bar is plain HTML, because those of rich and tqdm require ipywidgets.
-    """
+def _notebook_bar(total: int) -> Iterator[Show]:
+    """A plain HTML bar, because those of rich and tqdm require ipywidgets."""
     from IPython.display import display
 
     empty = {"text/html": "", "text/plain": ""}
@@ -104,51 +117,3 @@ def notebook_bar(total: int) -> Iterator[Callable[[int, str], None]]:
         yield show
     finally:
         handle.update(empty, raw=True)
-
-
-class _Line:
-    """The current progress of a run, as text or as a one-row table."""
-
-    def __init__(self, name: str, rounds: int) -> None:
-        self._name, self.rounds = name, rounds
-        self._started = time.monotonic()
-        self.done, self.evaluation = 0, ""
-        self.show: Callable[[int, str], None] | None = None  # called after each round
-        self._metrics = {"loss": "", "accuracy": ""}
-
-    def watch(self, event: dict[str, Any]) -> None:
-        if event.get("event") != "round":
-            return
-        self.done, self.evaluation = event["round"] + 1, ""
-        if perplexity := event.get("metrics", {}).get("perplexity"):
-            self._metrics = {"loss": "", "perplexity": f"{perplexity:.4g}"}
-        for name, style in (("loss", ".4g"), ("accuracy", ".3f")):
-            if name in event:
-                value = event[name]
-                self._metrics[name] = "nan" if value is None else format(value, style)
-        if self.show is not None:
-            self.show(self.done, str(self))
-
-    @property
-    def seconds(self) -> str:
-        return f"{time.monotonic() - self._started:.0f} s"
-
-    def __str__(self) -> str:
-        metrics = (f"{name} {value}" for name, value in self._metrics.items() if value)
-        return ", ".join(filter(None, [self._name, *metrics, self.evaluation]))
-
-    def table(self) -> "Table":
-        from rich.progress_bar import ProgressBar
-        from rich.table import Table
-        from rich.text import Text
-
-        table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
-        table.add_column("", no_wrap=True)
-        table.add_column("")
-        widths = (("round", len(str(self.rounds))), *((name, 6) for name in self._metrics), ("", 7))
-        for heading, width in widths:
-            table.add_column(heading, justify="right", min_width=width, no_wrap=True)
-        bar = ProgressBar(self.rounds, self.done, width=8, finished_style="bar.complete")
-        seconds = ", ".join(filter(None, [self.seconds, self.evaluation]))
-        table.add_row(Text(self._name), bar, str(self.done), *self._metrics.values(), seconds)
-        return table

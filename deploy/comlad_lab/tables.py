@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # rich is optional
     import rich.console
@@ -35,13 +35,9 @@ class Table:
         from rich import box
         from rich.text import Text
 
-        limit = console.width
-        widths = [
-            max(len(line) for cell in column for line in cell.splitlines() or [""])
-            for column in zip(self.columns, *self.rows, strict=True)
-        ]
-        gap = 2 if sum(widths) + 2 * len(widths) <= limit else 1
-        self._fold(widths, limit - gap * len(widths))
+        columns = list(zip(self.columns, *self.rows, strict=True))
+        widths = [max(map(len, "\n".join(column).split("\n"))) for column in columns]
+        gap = 2 if sum(widths) + 2 * len(widths) <= console.width else 1
         table = rich.table.Table(
             box=box.SIMPLE_HEAD,
             show_edge=False,
@@ -49,21 +45,14 @@ class Table:
             padding=(0, gap - 1),
             collapse_padding=True,
         )
-        for index, (column, width) in enumerate(zip(self.columns, widths, strict=True)):
-            justify: Literal["left", "right"] = "left" if index < self.text_columns else "right"
-            table.add_column(column, justify=justify, vertical="bottom", width=width)
+        for index, column in enumerate(columns):
+            if index < self.text_columns:
+                widths[index] = max(map(len, " ".join(column).split()), default=0)
+                table.add_column(column[0], vertical="bottom", min_width=widths[index])
+            else:
+                table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
         for row in self.rows:
             table.add_row(*map(Text, row))  # rich would parse a str as markup
-        console.width = max(limit, sum(widths) + gap * len(widths))
-        console.print(table)
+        limit, console.width = console.width, max(console.width, sum(widths) + gap * len(widths))
+        console.print(table, crop=False)
         console.width = limit
-
-    def _fold(self, widths: list[int], limit: int) -> None:
-        """Narrow the widest text columns until the table fits or a word would have to be split."""
-        columns = list(zip(self.columns, *self.rows, strict=True))[: self.text_columns]
-        longest = [max(map(len, " ".join(column).split()), default=0) for column in columns]
-        while sum(widths) > limit:
-            foldable = [index for index, least in enumerate(longest) if widths[index] > least]
-            if not foldable:
-                return
-            widths[max(foldable, key=widths.__getitem__)] -= 1

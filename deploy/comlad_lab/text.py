@@ -1,7 +1,7 @@
 """Format numbers and run summaries as text."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from textwrap import wrap
 from typing import Any
@@ -22,6 +22,9 @@ __all__ = [
 ]
 
 _MAX_RECALLS = 10
+
+# The label and the text of each line.
+Rows = Iterable[tuple[str, str]]
 
 
 def readable_bytes(count: float) -> str:
@@ -93,58 +96,64 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     lines += describe_scores(metrics, summary.get("recall", {}))
     if isinstance(most := summary["experiment"]["evaluation"]["samples"], int):
         lines.append(f"  evaluated on at most {most:,} training and {most:,} held-out samples")
-    if "weights" in summary:
-        lines += [f"  weights   {warning}" for warning in summary["weights"]["warnings"]]
-    if "skipped" in summary:
-        skipped = summary["skipped"]
-        lines.append(
-            f"  skipped   {skipped['rounds']} rounds without a step; last reason: {skipped['last']}"
-        )
-    if summary.get("decode_failed"):
-        lines.append(f"  decoding  failed in {summary['decode_failed']} rounds")
-    if "audit" in summary:
-        lines += _describe_audits(summary)
-    if "privacy" in summary:
-        lines += _describe_privacy(summary["privacy"])
-    unlike = summary.get("unlike", {})
-    for build in dict.fromkeys(unlike.values()):
-        ids = sorted(int(device) for device in unlike if unlike[device] == build)
-        who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
-        differ = f"floating-point results differ from the server's ({printable(build)})"
-        lines.append(f"  hosts     {who}: {differ}")
-    if lost := summary.get("lost_states"):
-        lines.append(
-            f"  lost      {len(lost)} of the devices lost their estimator state in a restart"
-        )
-    if "stopped" in summary:
-        lines.append(f"  stopped   {summary['stopped']}")
-    lines += [f"  warning   {warning}" for warning in summary.get("warnings", ())]
+    for key, describe in _SECTIONS.items():
+        for label, text in describe(summary) if summary.get(key) else ():
+            lines.append(f"  {label:9} {text}")
     return "\n".join(lines)
 
 
-def _describe_privacy(privacy: Mapping[str, Any]) -> list[str]:
-    promise = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
-    details = [SIMULATED]
+def _hosts(summary: Mapping[str, Any]) -> Rows:
+    unlike = summary["unlike"]
+    for build in dict.fromkeys(unlike.values()):
+        ids = sorted(int(device) for device in unlike if unlike[device] == build)
+        who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
+        yield (
+            "hosts",
+            f"{who}: floating-point results differ from the server's ({printable(build)})",
+        )
+
+
+def _privacy(summary: Mapping[str, Any]) -> Rows:
+    privacy = summary["privacy"]
+    budget = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
+    yield "privacy", budget.format(**privacy)
+    if "planned" in privacy:
+        plan = "{epsilon:g} over {rounds} rounds".format(**privacy["planned"])
+        yield "", f"an upper bound, because rounds were resent; the plan was {plan}"
     if privacy["mode"] == "protected":
         limits = wrap(f"not covered: {'; '.join(privacy['not_covered'])}", 88)
-        details = [f"against {privacy['against']}", *limits]
-    if "planned" in privacy:
-        more = (
-            "an upper bound, as rounds were resent; the plan was {epsilon:g} over {rounds} rounds"
-        )
-        details.insert(0, more.format(**privacy["planned"]))
-    return [f"  privacy   {promise.format(**privacy)}", *(f"{'':12}{line}" for line in details)]
+        yield from (("", line) for line in (f"against {privacy['against']}", *limits))
+    else:
+        yield "", SIMULATED
 
 
-def _describe_audits(summary: Mapping[str, Any]) -> list[str]:
+def _audits(summary: Mapping[str, Any]) -> Rows:
     audit = summary["audit"]
-    text = f"  audits    {audit['replies']:,} updates recomputed"
+    text = f"{audit['replies']:,} updates recomputed"
     if audit["state_bytes"]:
         text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
     if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
         text += f"; {added} extra rounds after a failed audit near the end"
-    sentences = [f"            {printable(Finding(**each).sentence)}" for each in audit["caught"]]
-    return [text, *sentences] if sentences else [f"{text}; all were correct"]
+    yield "audits", text if audit["caught"] else f"{text}; all were correct"
+    yield from (("", printable(Finding(**each).sentence)) for each in audit["caught"])
+
+
+_SKIPPED = "{rounds} rounds without a step; last reason: {last}"
+
+# The optional entries of summary.json in printing order, and the function that describes each.
+_SECTIONS: dict[str, Callable[[Mapping[str, Any]], Rows]] = {
+    "weights": lambda summary: [("weights", text) for text in summary["weights"]["warnings"]],
+    "skipped": lambda summary: [("skipped", _SKIPPED.format(**summary["skipped"]))],
+    "decode_failed": lambda summary: [("decoding", f"failed in {summary['decode_failed']} rounds")],
+    "audit": _audits,
+    "privacy": _privacy,
+    "unlike": _hosts,
+    "lost_states": lambda summary: [
+        ("restart", f"{len(summary['lost_states'])} of the devices lost their estimator state")
+    ],
+    "stopped": lambda summary: [("stopped", summary["stopped"])],
+    "warnings": lambda summary: [("warning", text) for text in summary["warnings"]],
+}
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:

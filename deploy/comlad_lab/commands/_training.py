@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any
 
 from comlad.config import add_change_options
 from comlad_lab.commands._command import JSON, TRACKERS, Command, flag, option
@@ -166,26 +166,16 @@ BANDWIDTH = Command(
 
 
 def run_studies(
-    paths: Sequence[Path],
-    *,
-    out: Path | None,
-    jobs: int | None,
-    on: str | None,
-    shard: str | None,
-    dry_run: bool,
-    assignments: Sequence[str],
-    seeds: int | None,
-    engine: Literal["inprocess", "processes"] | None,
-    pdf: bool,
-    as_json: bool,
+    paths: Sequence[Path], out: Path | None, dry_run: bool, as_json: bool, **settings: Any
 ) -> None:
     from comlad_lab.study import Changes, RunOptions, run_study, tabulate_runs
     from comlad_lab.study.shipped import find_study
 
     if all(path.is_dir() for path in paths):
-        tabulate_runs(paths, out, as_json, pdf)
+        tabulate_runs(paths, out, as_json, settings["pdf"])
         return
-    changes, options = Changes(assignments, seeds, engine, pdf=pdf), RunOptions(jobs, on, shard)
+    options = RunOptions(settings.pop("jobs"), settings.pop("on"), settings.pop("shard"))
+    changes = Changes(**settings)
     for path in paths:
         own = out / path.stem if out is not None and len(paths) > 1 else out
         run_study(find_study(path), changes, options, out=own, dry_run=dry_run, as_json=as_json)

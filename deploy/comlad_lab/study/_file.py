@@ -1,7 +1,7 @@
 """Read study files, which sweep an experiment over named axes and seeds."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import reduce
 from itertools import product
 from pathlib import Path
@@ -17,7 +17,7 @@ from comlad.config import (
     with_assignments,
 )
 from comlad.errors import ConfigError
-from comlad.experiment import with_kept_tolerance
+from comlad.experiment import Experiment, with_kept_tolerance
 from comlad_deploy.networks import bits_per_second
 from comlad_lab.listing import REGISTRIES
 from comlad_lab.study._options import Search, TableOptions, Tuning
@@ -198,6 +198,7 @@ class _Keys:
 
 
 _TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
+_EXPERIMENT_KEYS = {each.name for each in fields(Experiment)} - {"name"}
 
 
 def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
@@ -215,6 +216,10 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
             raise ConfigError(message, key="--set", code="conflict")
     with error_context(f"{path}:"):
         own = {key: value for key, value in tables.items() if key not in _TABLES}
+        if misplaced := sorted(own.keys() & _EXPERIMENT_KEYS):
+            fix = "use 'seeds'" if misplaced[0] == "seed" else "move it into [experiment]"
+            message = f"unknown key {misplaced[0]!r}; {fix}"
+            raise ConfigError(message, key=misplaced[0], code="unknown-name")
         keys = read_fields(_Keys, own, _TABLES)
         experiment, experiment_directory = _with_base(
             _table(tables, "experiment"), directory, "[experiment] from"

@@ -21,7 +21,7 @@ from matplotlib.ticker import (
     PercentFormatter,
 )
 
-from comlad_lab.figures import COLORS, LAYERS, StyledFigure, drawing, label_ends
+from comlad_lab.figures import COLORS, LAYERS, CurveEnd, StyledFigure, drawing, label_ends
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
 from comlad_lab.study._digits import column_format
 from comlad_lab.study._grid import StudyResults
@@ -65,13 +65,14 @@ def draw_curves(
     with drawing(path, (10, height * len(panels))) as figure:
         grid = figure.subplots(len(panels), 2, sharey=True, squeeze=False)
         figure.subplots_adjust(left=0.065, right=0.76, wspace=0.08, hspace=0.9 / (height - 0.9))
+        ends = []
         for (left, right), (panel, curves) in zip(grid, panels.items(), strict=True):
-            _draw_row(left, right, curves, metric)
+            ends.append(_draw_row(left, right, curves, metric))
             left.set_ylabel(name)
             left.set_title(panel, loc="left", fontsize=10, color="#333333")
         _scale_values(grid[0][0], results, metric)
-        for (_, right), curves in zip(grid, panels.values(), strict=True):
-            _label(right, curves, metric)
+        for (_, right), own in zip(grid, ends, strict=True):
+            label_ends(right, own, show_dashes=count > 1)
         grid[-1][0].set_xlabel("rounds")
         grid[-1][1].set_xlabel("uplink bytes of all devices")
     return figure
@@ -93,12 +94,14 @@ def _relative(results: StudyResults, metric: str) -> StudyResults:
 
 def _draw_row(
     left: Axes, right: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str
-) -> None:
-    opacity = min(0.15, 0.6 / len(curves))  # many of them overlap
-    for index, runs in enumerate(curves.values()):
+) -> list[CurveEnd]:
+    ends, opacity = [], min(0.15, 0.6 / len(curves))  # many bands may overlap
+    for index, (name, runs) in enumerate(curves.items()):
         if not (finished := _finished(runs, metric)):
             continue
-        color, dash = _style(index)
+        # Without the shift, the combinations of color and dashes would repeat after 12 curves.
+        color, dash = COLORS[index % len(COLORS)], _DASHES[(index + index // 12) % len(_DASHES)]
+        ends.append((float(np.mean([run.final[metric] for run in finished])), name, color, dash))
         for axes, kind in ((left, "rounds"), (right, "bytes")):
             x, values = _common(finished, metric, kind)
             low, high, mean = values.min(axis=0), values.max(axis=0), values.mean(axis=0)
@@ -107,6 +110,7 @@ def _draw_row(
     left.xaxis.set_major_locator(MaxNLocator(6, integer=True))
     right.set_xscale("log")
     _label_ticks(right.xaxis, EngFormatter("B"))
+    return ends
 
 
 def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
@@ -144,24 +148,8 @@ def _power_of_ten(value: float, _: float) -> str:
     return power if mantissa == "1" else f"{mantissa}·{power}"
 
 
-def _label(axes: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str) -> None:
-    ends, dashes = [], []
-    for index, (name, runs) in enumerate(curves.items()):
-        if finished := _finished(runs, metric):
-            color, dash = _style(index)
-            ends.append((float(np.mean([run.final[metric] for run in finished])), name, color))
-            dashes.append(dash)
-    label_ends(axes, ends, dashes if len(curves) > 1 else ())
-
-
 def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
     return [run for run in runs if run.failure is None and metric in run.metrics]
-
-
-def _style(index: int) -> tuple[str, object]:
-    """The color and line style of a curve; adjacent curves differ in both."""
-    turn = index // 12  # the combinations would otherwise repeat after 12 curves
-    return COLORS[index % len(COLORS)], _DASHES[(index + turn) % len(_DASHES)]
 
 
 def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, np.ndarray]:

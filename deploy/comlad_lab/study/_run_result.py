@@ -243,7 +243,7 @@ def result_of(summary: Mapping[str, Any], evaluations: Sequence[CurvePoint]) -> 
     """Build a result from the contents of summary.json and the evaluations during training."""
     initial = CurvePoint(0, metrics_from_json(summary["initial"]), 0, 0.0)
     rounds, metrics, uplink, seconds = map(list, zip(initial, *evaluations, strict=True))
-    findings = summary["audit"]["caught"] if "audit" in summary else ()
+    findings = summary.get("audit", {}).get("caught", ())
     return RunResult(
         rounds=rounds,
         metrics={name: [_number(each.get(name)) for each in metrics] for name in metrics[-1]},

@@ -9,16 +9,13 @@ from functools import cache
 from itertools import count
 from pathlib import Path
 
-from rich.console import Console
-from rich.progress import MofNCompleteColumn, Progress
-
 from comlad.config import invalid, require
 from comlad.errors import ConfigError
 from comlad.experiment import experiment_warnings, read_experiment
 from comlad.process.cores import available_cores
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab.interrupts import interrupt_on_signals
-from comlad_lab.progress import is_notebook, notebook_bar
+from comlad_lab.progress import progress_bar
 from comlad_lab.study._confounds import confounds
 from comlad_lab.study._file import Study, Variant
 from comlad_lab.study._grid import StudyResults
@@ -185,25 +182,20 @@ def _progress(total: int, found: int, hidden: bool) -> Iterator[Callable[[Job, R
     finished = count(found + 1)
     if hidden:
         yield lambda job, result: None
-    elif is_notebook():
-        with notebook_bar(total) as update:
-            update(found, "runs")
-            yield lambda job, result: update(next(finished), _outcome(job, result))
-    elif not sys.stderr.isatty():
+    elif (bar := progress_bar(total)) is None:
         yield lambda job, result: print(
             f"{next(finished)}/{total}  {_outcome(job, result)}", file=sys.stderr, flush=True
         )
     else:
-        columns = (*Progress.get_default_columns(), MofNCompleteColumn())
-        with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-            task = bar.add_task("runs", total=total, completed=found)
+        with bar as show:
+            show(found, "runs")
 
-            def show(job: Job, result: RunResult) -> None:
+            def report(job: Job, result: RunResult) -> None:
                 if result.failure is not None:
-                    bar.console.print(_outcome(job, result), markup=False)
-                bar.advance(task)
+                    print(_outcome(job, result), file=sys.stderr)
+                show(next(finished), _outcome(job, result))
 
-            yield show
+            yield report
 
 
 def _outcome(job: Job, result: RunResult) -> str:

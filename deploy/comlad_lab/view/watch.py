@@ -4,8 +4,7 @@ import asyncio
 import json
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -105,16 +104,10 @@ def _read_status(response: pb.WatchResponse) -> RunStatus:
         raise WatchError(message, code="mismatch") from error
 
 
-@contextmanager
-def _display(as_json: bool, once: bool) -> Iterator[Show]:
-    """Yield the function that shows each status."""
-    if as_json:
-        yield _print_json
-    elif sys.stdout.isatty() and find_spec("rich"):
-        with live_table(once) as show:
-            yield show
-    else:
-        yield LinePrinter().show
+def _display(as_json: bool, once: bool) -> AbstractContextManager[Show]:
+    if not as_json and sys.stdout.isatty() and find_spec("rich"):
+        return live_table(once)
+    return nullcontext(_print_json if as_json else LinePrinter().show)
 
 
 def _print_json(status: RunStatus | None) -> None:

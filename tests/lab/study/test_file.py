@@ -169,10 +169,11 @@ def test_options_change_a_study(tmp_path: Path) -> None:
     ("text", "code", "key"),
     [
         ("seed = 3", "unknown-name", "seed"),
+        ("rounds = 3", "unknown-name", "rounds"),
         ("seeds = 0", "invalid-value", "seeds"),
         ("seeds = [1, 1]", "invalid-value", "seeds"),
         ('name = "a/b"', "invalid-value", "name"),
-        ('engine = "dask"', "invalid-value", "engine"),
+        ('engine = "dask"', "wrong-type", "engine"),
         ("[axis]\nrule = 3", "wrong-type", "axis.rule"),
         ("[axis.rule]", "missing", "axis.rule"),
         ('[axis.rounds]\n"T = 3" = {}', "conflict", "axis.rounds"),

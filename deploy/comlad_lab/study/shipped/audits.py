@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 from comlad.attacks import View
 from comlad_lab.study import RunResult
 
-__all__ = ["Intermittent", "caught", "final_accuracy"]
-
 
 @dataclass(frozen=True, slots=True)
 class Intermittent:

@@ -8,14 +8,6 @@ from numpy.typing import NDArray
 
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
-__all__ = [
-    "batch_claims",
-    "claims",
-    "final_gradient",
-    "log_final_gradient",
-    "redrawn_claims",
-]
-
 _DM21, _VR, _SGDM, _NAIVE = "Byz-DM21", "Byz-VR-DM21", "Byz-EF21-SGDM", "naive SGD"
 _ATTACKS = ("SF", "LF", "IPM", "ALIE")
 _WITHIN = 0.1

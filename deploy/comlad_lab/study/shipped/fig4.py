@@ -8,8 +8,6 @@ from comlad.coding import CODINGS
 from comlad_lab.study import Claim, Comparison, StudyResults
 from comlad_lab.study.shipped.lad import Losses
 
-__all__ = ["claims"]
-
 _LAD = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
 _LAD_NNM = [f"LAD-CWTM-NNM, d = {load}" for load in (5, 10, 20)]
 _OTHERS = ["CWTM", "CWTM-NNM", *_LAD, *_LAD_NNM]

@@ -7,8 +7,6 @@ from numpy.typing import NDArray
 
 from comlad_lab.study import Claim, Comparison, StudyResults
 
-__all__ = ["claims"]
-
 _LOW, _HIGH = "σ_H = 0", "σ_H = 0.1"
 _RULES = ("CWTM", "CWTM-NNM")
 

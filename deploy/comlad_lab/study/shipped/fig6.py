@@ -5,8 +5,6 @@ from collections.abc import Iterator
 from comlad_lab.study import Claim, Comparison, StudyResults
 from comlad_lab.study.shipped.lad import Losses
 
-__all__ = ["claims"]
-
 _VA, _TGN = "Com-VA", "Com-TGN"
 _CWTM, _NNM = "Com-CWTM", "Com-CWTM-NNM"
 _LAD, _LAD_NNM = "Com-LAD-CWTM", "Com-LAD-CWTM-NNM"

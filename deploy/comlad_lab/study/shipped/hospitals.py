@@ -13,8 +13,6 @@ from comlad.aggregation import Context
 from comlad.datasets import Data, SampleData, Samples, read_samples
 from comlad_lab.study import Claim, Comparison, StudyResults
 
-__all__ = ["Alone", "claims", "held_out"]
-
 _HOSPITALS = 5
 _HELD_OUT = 228
 _SPLITS = 100  # the maximum number of seeds

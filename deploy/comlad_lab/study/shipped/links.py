@@ -8,8 +8,6 @@ import numpy as np
 from comlad_deploy.networks import bits_per_second
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
-__all__ = ["claims"]
-
 _FREE = "unlimited"
 
 

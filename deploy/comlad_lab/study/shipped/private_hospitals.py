@@ -6,8 +6,6 @@ import numpy as np
 
 from comlad_lab.study import Claim, Comparison, StudyResults
 
-__all__ = ["claims"]
-
 
 def claims(results: StudyResults) -> Iterator[Claim]:
     """Compare the joint private model with the average honest hospital's noise-free local model."""

@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from comlad.datasets import read_samples
 
-__all__ = ["images", "perceptron"]
-
 # The mean and standard deviation of all training pixels, scaled to [0, 1].
 _MEAN, _DEVIATION = 0.286, 0.353
 

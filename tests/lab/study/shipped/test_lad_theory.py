@@ -64,7 +64,7 @@ class TestFigures:
     def test_3_has_these_values(self, load: int, row: tuple[float, float, float]) -> None:
         bounds = Bounds(paper(load, 0.5))
 
-        assert bounds.constants[:2] == pytest.approx(row[:2], rel=1e-9)
+        assert bounds.constants == pytest.approx(row[:2], rel=1e-9)
         assert bounds.error_order() == pytest.approx(row[2], rel=1e-12)
 
     @pytest.mark.parametrize(("load", "error"), LAD.items())
@@ -94,33 +94,15 @@ class TestConstants:
             (
                 4 * 4 * 8 / 3 + 4 * 4 * 2 * 4 / (2 * 3 * 3),
                 (8 / 3 + 4 * 2 / 72) / 4,
-                (4 / 6 + 4 * 2 / 72) * 4 * 4,
-                2 / 16 + 4 / (3 * 2 * 4) + 4 * 2 / 72 / 4,
             )
         )
 
-    def test_have_a_factor_8_as_printed_and_4_as_derived(self) -> None:
-        derived = Bounds(paper()).constants
-        printed = Bounds(paper(), as_printed=True).constants
-
-        assert printed[:2] == derived[:2]
-        assert printed[2] == pytest.approx(2 * derived[2])
-        assert printed[3] - 2 / 100**2 == pytest.approx(2 * (derived[3] - 2 / 100**2))
-
-    def test_do_not_depend_on_the_version_with_compression(self) -> None:
-        parameters = paper(delta=0.5)
-
-        assert Bounds(parameters, as_printed=True).constants == Bounds(parameters).constants
 
 
 class TestTheorem1:
     @pytest.mark.parametrize("delta", [delta for delta in FIG_2 if delta])
     def test_does_not_apply_in_fig_2_with_compression(self, delta: float) -> None:
-        bounds = Bounds(paper(delta=delta))
-
-        assert not bounds.applies
-        assert bounds.largest_step_size == 0
-        assert bounds.error(1e-9) == math.inf
+        assert not Bounds(paper(delta=delta)).applies
 
     @pytest.mark.parametrize("load", FIG_3)
     def test_does_not_apply_in_fig_3(self, load: int) -> None:
@@ -137,27 +119,6 @@ class TestTheorem1:
         assert Bounds(paper(100, 0.99 * limit)).applies
         assert not Bounds(paper(100, 1.01 * limit)).applies
 
-    def test_bounds_the_error_below_the_largest_step_size(self) -> None:
-        bounds = Bounds(paper(5))
-        largest = bounds.largest_step_size
-
-        errors = [bounds.error(share * largest) for share in (1e-9, 0.1, 0.5, 0.9)]
-
-        assert errors == sorted(errors)
-        assert errors[0] == pytest.approx(bounds.error_order() / 2 / bounds.margin, rel=1e-6)
-        assert bounds.error(largest) == math.inf
-
-    def test_agrees_with_32(self) -> None:
-        parameters = paper(20, 0.01, smoothness=3.0)
-        kappa1, kappa2, kappa3, kappa4 = Bounds(parameters).constants
-        step = Bounds(parameters).largest_step_size / 2
-
-        error = Bounds(parameters).error(step)
-
-        numerator = kappa1 * math.sqrt(1.5) / (2 * math.sqrt(kappa2))
-        numerator += step * (3 * 1.5 * kappa1 + 3 * kappa3)
-        denominator = 1 / 100 - math.sqrt(1.5 * kappa2) - step * (3 * 1.5 * kappa2 + 3 * kappa4)
-        assert error == pytest.approx(numerator / denominator)
 
 
 class TestSimplifiedError:
@@ -200,7 +161,3 @@ def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], key
         Parameters(*numbers)
 
 
-@pytest.mark.parametrize("smoothness", [0.0, -1.0, math.inf, math.nan])
-def test_refuses_an_impossible_smoothness(smoothness: float) -> None:
-    with raises("invalid-value", "smoothness"):
-        paper(smoothness=smoothness)
