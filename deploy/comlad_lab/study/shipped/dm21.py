@@ -41,7 +41,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     relative, growth = results.each(_relative_gradient), results.each(_growth)
     for name in (_DM21, _VR):
         yield Claim(
-            f"{name} converges to a neighbourhood under every attack (criterion: the final ‖∇F‖² "
+            f"{name} converges to a neighborhood under every attack (criterion: the final ‖∇F‖² "
             f"is less than {_WITHIN:g} times the initial one)",
             *(
                 Comparison(f"final / initial ‖∇F‖² under {attack}", relative[attack, name], _WITHIN)
@@ -75,12 +75,12 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        f"{_DM21} converges to a smaller neighbourhood than {_SGDM} (criterion: smaller final "
+        f"{_DM21} converges to a smaller neighborhood than {_SGDM} (criterion: smaller final "
         "‖∇F‖², geometric mean over the attacks)",
         _compared(results, _DM21, _SGDM),
     )
     yield Claim(
-        f"Ours: {_DM21} converges to a smaller neighbourhood with top-k than with Rand-k "
+        f"Ours: {_DM21} converges to a smaller neighborhood with top-k than with Rand-k "
         "(criterion: smaller final ‖∇F‖², geometric mean over the attacks)",
         _compared(results, _DM21, f"{_DM21}, Rand-k"),
     )
@@ -111,7 +111,7 @@ def batch_claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        "Ours: the reason is the momentum (criterion: for Byz-EF21-SGD, which has none, the final "
+        "Ours: momentum is the reason (criterion: for Byz-EF21-SGD, which has none, the final "
         "‖∇F‖² with one sample is more than 10 times that with all)",
         Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio("Byz-EF21-SGD"), 0.1),
     )
@@ -145,7 +145,7 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        "Ours: an estimator with state over LAD is better than LAD alone, with fixed and with "
+        "Ours: a stateful estimator over LAD is better than LAD alone, with fixed and with "
         f"redrawn Byzantine devices (criterion: smaller final ‖∇F‖² of {over_lad[1]} than of "
         f"{lad})",
         *(

@@ -63,7 +63,7 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
             "the largest T, with a larger advantage than at T/2)",
             Comparison(f"ε of {_VR} / {_DM21}, T = {_ROUNDS[-1]}", ratios[-1], reason=_WHY_NOT),
             Comparison(
-                f"this ratio / the same at T = {_ROUNDS[-2]}",
+                f"this ratio / the ratio at T = {_ROUNDS[-2]}",
                 ratios[-1] / ratios[-2],
                 reason=_WHY_NOT,
             ),

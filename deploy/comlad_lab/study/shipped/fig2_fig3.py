@@ -62,7 +62,7 @@ def fig2() -> TheoryFigure:
         key="fig2",
         title="The error term grows with the strength of compression"
         if holds
-        else "The error term over the strength of compression",
+        else "The error term against the strength of compression",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
         axis="δ of the compressor (Definition 2)",
         variable="delta",
@@ -71,7 +71,7 @@ def fig2() -> TheoryFigure:
         shown=[0, 0.5, 1, 2, 3, 4, 5],
         facts=[
             Fact(
-                "The error term falls with δ",
+                "The error term falls as δ falls",
                 holds,
                 f"{errors[-1]:.4g} at δ = {values[-1]:g}, {errors[10]:.4g} at "
                 f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; monotone: {_yes(holds)}",
@@ -97,7 +97,9 @@ def fig3() -> TheoryFigure:
     least = bounds[-1]
     return TheoryFigure(
         key="fig3",
-        title="The error term falls with redundancy" if holds else "The error term over redundancy",
+        title="The error term falls with redundancy"
+        if holds
+        else "The error term against redundancy",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
         axis="d, gradients that each device computes",
         variable="load",
@@ -106,7 +108,7 @@ def fig3() -> TheoryFigure:
         shown=[1, 5, 10, 20, 50, 100],
         facts=[
             Fact(
-                "The error term falls with d",
+                "The error term falls as d grows",
                 holds,
                 f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
                 f"{errors[-1]:.4g} at d = 100; monotone: {_yes(holds)}",
@@ -194,7 +196,7 @@ def _vanishes() -> Fact:
         Bounds(replace(_PARAMETERS, load=load)).simplified_error() for load in range(1, 101)
     ]
     return Fact(
-        "Without compression the error of LAD, (35), falls with d and vanishes at d = N",
+        "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
         _increases(simplified[::-1]) and simplified[-1] == 0,
         f"{simplified[0]:.4g} at d = 1, {simplified[19]:.4g} at d = 20, {simplified[-1]:g} at "
         "d = 100",

@@ -14,7 +14,7 @@ _OTHERS = ["CWTM", "CWTM-NNM", *_LAD, *_LAD_NNM]
 
 _SLOWED = (
     "Derived: with 20 of 100 vectors multiplied by −2, the expected mean is (80 − 2·20)/100 = 0.4 "
-    "times the true mean: a slow descent, but a descent."
+    "times the true mean: the loss still falls, but slowly."
 )
 _TOO_FEW = (
     "Derived: trimming 10 of 100 values at each end keeps 10 of the 20 Byzantine values. Even at "
@@ -41,7 +41,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     )
     yield Claim("LAD-CWTM has a lower loss than CWTM", *(below(name, "CWTM") for name in _LAD))
     yield Claim(
-        "The loss of LAD-CWTM falls with d", below(_LAD[1], _LAD[0]), below(_LAD[2], _LAD[1])
+        "The loss of LAD-CWTM falls as d grows", below(_LAD[1], _LAD[0]), below(_LAD[2], _LAD[1])
     )
     yield Claim(
         "LAD-CWTM-NNM has a lower loss than CWTM-NNM",
@@ -57,7 +57,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     )
     yield Claim(
         "DRACO removes the attack completely (criterion: its loss and that without attack differ "
-        "by less than 10⁻⁶, relatively)",
+        "by a relative error below 10⁻⁶)",
         losses.same("DRACO", "no attack", 1e-6),
     )
     yield Claim(

@@ -11,7 +11,7 @@ _LAD, _LAD_NNM = "Com-LAD-CWTM", "Com-LAD-CWTM-NNM"
 
 _SLOWED = (
     "Derived: with 30 of 100 vectors multiplied by −2, the expected mean is (70 − 2·30)/100 = 0.1 "
-    "times the true mean: a slow descent, but a descent."
+    "times the true mean: the loss still falls, but slowly."
 )
 _SELECTIVE = (
     "Measured at x_0: with d = 1, NNM and TGN suppress honest devices whose gradients are large; "
@@ -44,7 +44,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     yield Claim("Com-LAD-CWTM has a lower loss than Com-CWTM", below(_LAD, _CWTM))
     yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-CWTM-NNM", below(_LAD_NNM, _NNM))
     yield Claim(
-        "Redundancy gains more with NNM than without (criterion: ratio of losses)",
+        "Redundancy helps more with NNM than without (criterion: ratio of losses)",
         Comparison(
             f"({_LAD_NNM} / {_NNM}) / ({_LAD} / {_CWTM})",
             (loss[_LAD_NNM] / loss[_NNM]) / (loss[_LAD] / loss[_CWTM]),

@@ -80,7 +80,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     for label, case, honest in (
         ("no attack", "Without an attack", _HOSPITALS),
         ("sign flip", "If one hospital flips signs", _HOSPITALS - 1),
-        ("ALIE", "If one hospital mounts ALIE", _HOSPITALS - 1),
+        ("ALIE", "If one hospital runs ALIE", _HOSPITALS - 1),
     ):
         common = accuracy[f"{label}, robust rule"]
         for which, reached in (
@@ -88,6 +88,6 @@ def claims(results: StudyResults) -> Iterator[Claim]:
             ("best", np.max(alone[:honest], axis=0)),  # the best hospital depends on the seed
         ):
             yield Claim(
-                f"{case}, the common model is better than the {which} honest hospital alone",
+                f"{case}, the joint model is better than the {which} honest hospital alone",
                 Comparison("accuracy alone − together", reached - common, 0.0),
             )

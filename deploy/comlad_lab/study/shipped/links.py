@@ -31,7 +31,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         comparisons.append(Comparison(what, difference, 0.25))
     if comparisons:
         yield Claim(
-            "A round on a slow link takes as long as without a limit, plus the time of its bytes "
+            "A round on a slow link takes as long as on an unlimited link, plus the transfer time "
             "(criterion: within 25 %)",
             *comparisons,
         )

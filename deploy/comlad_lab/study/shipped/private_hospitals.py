@@ -12,9 +12,12 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     accuracy = results.each("accuracy")
     alone = [accuracy[f"hospital {device} alone, no noise"] for device in range(5)]
     for epsilon in (8, 4, 2):
-        for label, case, honest in (("no attack", "", 5), ("sign flip", " if one flips signs", 4)):
+        for label, case, honest in (
+            ("no attack", "", 5),
+            ("sign flip", " if one hospital flips signs", 4),
+        ):
             loss = np.mean(alone[:honest], axis=0) - accuracy[f"{label}, ε = {epsilon}"]
             yield Claim(
-                f"ε = {epsilon}: together is better than alone{case}",
+                f"ε = {epsilon}: joint training beats training alone{case}",
                 Comparison("accuracy alone − together", loss, 0.0),
             )

@@ -27,19 +27,19 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         Comparison("krum / mean", krum / mean, 0.75),
     )
     yield Claim(
-        "There NNM helps under the best default attack (Allouah et al., AISTATS 2023)",
+        "At α = 0.1, NNM helps under the best default attack (Allouah et al., AISTATS 2023)",
         *(weaker(rule, f"nnm + {rule}", "best default") for rule in ("krum", "trimmed-mean")),
     )
     yield Claim(
-        "There NNM helps under the strongest attack, too",
+        "At α = 0.1, NNM also helps under the strongest attack",
         *(weaker(rule, f"nnm + {rule}") for rule in ("krum", "trimmed-mean")),
     )
     yield Claim(
-        "There redundancy alone helps under the strongest attack",
+        "At α = 0.1, redundancy alone helps under the strongest attack",
         weaker("nnm + trimmed-mean", "d = 3, fixed: nnm + trimmed-mean"),
     )
     yield Claim(
-        "So does LAD: redundancy, and other subsets in every round",
+        "At α = 0.1, LAD (redundancy with redrawn subsets) helps under the strongest attack",
         *(weaker(rule, f"LAD, d = 3: {rule}") for rule in ("trimmed-mean", "nnm + trimmed-mean")),
     )
     for data in axes["data"]:
@@ -52,8 +52,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         stronger = sum(change.mean < -change.error for change in changes)
         milder = sum(change.mean > change.error for change in changes)
         yield Claim(
-            f"{data}: the search beats the best default in the mean over the rules. It is stronger "
+            f"{data}: averaged over aggregators, the search beats the best default. It is stronger "
             f"by more than the standard error against {stronger} of {len(changes)}, "
             f"weaker against {milder}",
-            Comparison("change of accuracy", np.mean([x.values for x in changes], axis=0), 0),
+            Comparison("change in accuracy", np.mean([x.values for x in changes], axis=0), 0),
         )

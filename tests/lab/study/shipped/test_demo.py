@@ -18,7 +18,7 @@ def test_compares_four_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str
     main(["demo", "--rounds", "3", "--out", str(tmp_path)])
 
     text = capsys.readouterr().out
-    assert "Three devices are Byzantine" in text
+    assert "Three devices are Byzantine" in " ".join(text.split())
     assert "3 rounds per method, seed 0." in " ".join(text.split())
     assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/page.html\n" in text
     assert "Watch the runs at http://127.0.0.1:" in text

@@ -77,7 +77,7 @@ class TestAttacks:
         )
 
         held = {text.partition(" (")[0]: holds for text, holds in found.items()}
-        assert held["Byz-DM21 converges to a neighbourhood under every attack"]
+        assert held["Byz-DM21 converges to a neighborhood under every attack"]
         assert held["naive SGD does not converge under every attack"]
 
 

@@ -51,8 +51,8 @@ LAD = {
 }
 
 
-def paper(load: int = 5, delta: float = 0.0, **changes: float) -> Parameters:
-    return Parameters(100, 65, load, 1.5, delta=delta, **changes)
+def paper(load: int = 5, delta: float = 0.0) -> Parameters:
+    return Parameters(100, 65, load, 1.5, delta=delta)
 
 
 class TestFigures:
@@ -98,7 +98,6 @@ class TestConstants:
         )
 
 
-
 class TestTheorem1:
     @pytest.mark.parametrize("delta", [delta for delta in FIG_2 if delta])
     def test_does_not_apply_in_fig_2_with_compression(self, delta: float) -> None:
@@ -118,7 +117,6 @@ class TestTheorem1:
 
         assert Bounds(paper(100, 0.99 * limit)).applies
         assert not Bounds(paper(100, 1.01 * limit)).applies
-
 
 
 class TestSimplifiedError:
@@ -159,5 +157,3 @@ class TestSimplifiedError:
 def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], key: str) -> None:
     with raises("invalid-value", key):
         Parameters(*numbers)
-
-

@@ -71,7 +71,7 @@ def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[
     command(tmp_path, "fig3")
 
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "holds  The error term falls with d"
+    assert lines[0] == "holds  The error term falls as d grows"
     assert lines[-1] == str(tmp_path / "reproduction.md")
 
 
