@@ -25,7 +25,10 @@ _DENSE = {
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
 }
-_RECIPE = {"local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}}}
+_RECIPE = {
+    "preset": "sparseloco",
+    "local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}},
+}
 # With the goal of the ratio.
 _ROWS = {"comlad, a round, s": 1.2, "comlad, the run, s": 1.2, "comlad, results, MB": None}
 
@@ -40,7 +43,7 @@ round, without the first and the last, and for the whole run of {_ROUNDS} rounds
 its results. In a run comlad also evaluates the model twice, computes a gradient to compare the
 devices' arithmetic, and writes a checkpoint. Its results are `fine-tuned/`, `model.npy`, and that
 checkpoint, which adds the momentum. The bare gRPC loop only exchanges the dense bytes. With the
-[default recipe](exchange.md) devices send 0.16 bits a parameter; the loop by hand stays dense."""
+[sparseloco preset](presets.md) devices send 0.16 bits a parameter; the loop by hand stays dense."""
 
 
 def measure(quick: bool) -> Topic:

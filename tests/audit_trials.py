@@ -56,6 +56,7 @@ _BASE = {
     "coding": {"tasks": "redrawn"},
     "sampling": {"batch_size": 16},
     "step": {"learning_rate": 0.1},
+    "aggregator": {"before": [{"kind": "arc"}]},
     "audit": {"per_round": 10},
 }
 

@@ -113,20 +113,21 @@ def with_estimator(kind: str) -> dict[str, Any]:
     common = {"kind": "random-sparsification", "keep": 4, "index": "common"}
     changes: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": common}
     if issubclass(ESTIMATORS.builtin[kind], DiLoCo):
-        optimizer = {"kind": "sgd", "learning_rate": 1e-3, "momentum": 0.5}
+        optimizer = {"kind": "sgd", "learning_rate": 1e-3, "momentum": 0.5, "clip": 1.0}
         changes["local"] = {"steps": 2, "optimizer": optimizer}
         del common["index"]
     return changes
 
 
 def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
-    """The tables of five honest devices with an optimizer, and Q = 200; arguments as `tables`."""
+    """The tables of five honest devices with the sparseloco preset and Q = 200; see `tables`."""
     optimizer = {"kind": "sgd", "learning_rate": 0.01, "momentum": 0.5}
     chosen = dict.fromkeys(["coding", "estimator", "compressor", "aggregator", "attack", "step"])
     own = {
         "devices": {"count": 5},
         "problem": {"kind": "least-squares", "samples": 53, "dimension": 200},
         "local": {"steps": 3, "optimizer": optimizer},
+        "preset": "sparseloco",
     }
     return tables(*assignments, **chosen | own | changes)
 

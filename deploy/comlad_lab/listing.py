@@ -15,6 +15,7 @@ from comlad.compression import COMPRESSORS, HasErrorBounds
 from comlad.config import Registry, unknown
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
+from comlad.experiment import PRESETS
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
 from comlad_lab.tables import Table
@@ -32,6 +33,7 @@ REGISTRIES: dict[str, Registry[Any]] = {
         PREAGGREGATORS,
         AGGREGATORS,
         STEPS,
+        PRESETS,
     )
 }
 
@@ -72,6 +74,7 @@ _FAMILY_TEXTS = {
     "aggregators": "An aggregator combines the updates. An update with a non-finite value is "
     "dropped first, and the aggregator then expects one fewer Byzantine device.",
     "steps": "The server optimizer, which applies the aggregate to the model.",
+    "presets": "The top-level key `preset` fills in several tables at once: [Presets](presets.md).",
 }
 
 _ARGUMENTS = "\n\nArgs:\n"

@@ -17,6 +17,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, can_recover_fully, keeps_device_state
 from comlad.experiment import (
     Prepared,
+    describe_filled_in,
     describe_participants,
     prepare,
     process_groups,
@@ -263,6 +264,8 @@ def _print_setting(prepared: Prepared) -> None:
         print(f"data: {description}", flush=True)
     if participants := describe_participants(prepared.experiment.devices):
         print(f"devices: {participants}", flush=True)
+    for line in describe_filled_in(prepared.experiment):
+        print(line, flush=True)
     for line in prepared.describe_privacy():
         print(f"privacy: {line}", flush=True)
 

@@ -20,7 +20,7 @@ from comlad.config import error_context
 from comlad.datasets import is_on_devices
 from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import NO_REPORTS, SIMULATED, check_delta
+from comlad.experiment import NO_REPORTS, SIMULATED, Setup, check_compatibility, check_delta
 from comlad.privacy import noisy_gradients
 from comlad.problems import Arrays, Objective
 from comlad.wire import Welcome
@@ -51,11 +51,11 @@ def check_privacy(
     if privacy is None:
         return
     with error_context("the server's experiment:"):
-        privacy.check_parts(
-            welcome.coding, welcome.estimator, welcome.batch, welcome.local, welcome.audited
+        method = welcome.problem, welcome.coding, welcome.estimator, welcome.compressor
+        check_compatibility(
+            Setup(*method, welcome.batch, welcome.local, welcome.audited, privacy, attack)
         )
         privacy.check_problem(welcome.problem)
-    privacy.check_attack(attack)
     if reports:
         raise ConfigError(NO_REPORTS)
     if has_ledger:

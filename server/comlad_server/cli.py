@@ -17,6 +17,7 @@ from comlad.experiment import (
     SIMULATED,
     Experiment,
     Prepared,
+    describe_filled_in,
     describe_participants,
     prepare,
     read_experiment_file,
@@ -81,6 +82,8 @@ def main(arguments: list[str] | None = None) -> None:
             logger.info("data: %s", description)
         if participants := describe_participants(experiment.devices):
             logger.info("devices: %s", participants)
+        for line in describe_filled_in(prepared.experiment):
+            logger.info("%s", line)
         for line in prepared.describe_privacy():
             logger.log(logging.WARNING if line == SIMULATED else logging.INFO, "privacy: %s", line)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded

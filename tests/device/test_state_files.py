@@ -18,7 +18,7 @@ from comlad.experiment import prepare, read_experiment
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
 
-PREPARED = prepare(read_experiment(exchanging("exchange.coordinates=all", "devices.count=1")))
+PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
 
 
 def replies(

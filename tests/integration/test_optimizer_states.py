@@ -36,10 +36,11 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("coordinates", "attack"), [("round-robin", "alie"), ("top-k", "lone"), ("all", "sign-flip")]
+    ("preset", "attack"),
+    [("robust-low-bandwidth", "alie"), ("sparseloco", "lone"), ("diloco", "sign-flip")],
 )
-def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Path) -> None:
-    settings = f"exchange.coordinates={coordinates}", "devices.byzantine=1", f"attack.kind={attack}"
+def test_has_the_bits_of_one_process(preset: str, attack: str, tmp_path: Path) -> None:
+    settings = f"preset={preset}", "devices.byzantine=1", f"attack.kind={attack}"
 
     compare_engines(prepare(read_experiment(exchanging(*settings, rounds=5))), tmp_path, 2)
 
@@ -48,9 +49,9 @@ def test_has_the_bits_of_one_process(coordinates: str, attack: str, tmp_path: Pa
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [
-        ("sgd", "exchange.coordinates=round-robin"),
+        ("sgd", "preset=robust-low-bandwidth"),
         ("sgd", "audit.per_round=1"),
-        pytest.param("adamw", "exchange.coordinates=round-robin", marks=pytest.mark.torch),
+        pytest.param("adamw", "preset=robust-low-bandwidth", marks=pytest.mark.torch),
     ],
 )
 def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_path: Path) -> None:
@@ -78,7 +79,9 @@ def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_pat
 
 @pytest.mark.long
 def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> None:
-    tables = exchanging("devices.byzantine=1", "attack.kind=lone", rounds=8)
+    tables = exchanging(
+        "preset=robust-low-bandwidth", "devices.byzantine=1", "attack.kind=lone", rounds=8
+    )
     file, out = write_experiment_file(tmp_path, tables), tmp_path / "out"
     run_summary(file, out, "--per-process", 4, "--set", "rounds=4")
 
@@ -110,7 +113,9 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
 @pytest.mark.long
 def test_the_states_of_a_run_with_another_step_count_as_lost(tmp_path: Path) -> None:
     # A state is known by its reply; one of three values in two bits can be the same in both runs.
-    file = write_experiment_file(tmp_path, exchanging("exchange.values=32", "exchange.bits=4"))
+    file = write_experiment_file(
+        tmp_path, exchanging("preset.bits=32", "preset.bits_per_parameter=4")
+    )
     out, other = tmp_path / "a", tmp_path / "b"
     run_summary(file, out, "--per-process", 5)
     run_summary(file, other, "--per-process", 5, "--set", "step.learning_rate=0.123")

@@ -56,23 +56,23 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
 @pytest.mark.parametrize(
     ("changes", "error"),
     [
-        ("coding.load=2", "several vectors"),
-        ("coding.tasks=redrawn", "several vectors"),
-        ("sampling.batch_size=2", "the server knows the minibatches"),
-        ("local.steps=2", "several gradients"),
+        ("coding.load=2", "coding"),
+        ("coding.tasks=redrawn", "coding"),
+        ("sampling.batch_size=2", "batch_size"),
+        ("local.steps=2", "local.steps"),
         *(
-            (f"estimator.kind={kind}", "with [privacy]")
+            (f"estimator.kind={kind}", "estimator.kind")
             for kind in sorted(ESTIMATORS.builtin.keys() - PRIVATE_ESTIMATORS)
         ),
-        ("local.optimizer={kind='adamw',learning_rate=0.1}", "several gradients"),
-        ("problem={kind='language-model',model='x',data='x.txt'}", "nothing bounds"),
-        ("exchange={} local.optimizer={kind='adamw',learning_rate=0.1}", "with [privacy]"),
-        ("audit={}", "secret noise"),
-        ("problem={kind='quadratic'}", "nothing bounds"),
-        ("problem={kind='least-squares'}", "the server has the data"),
+        ("local.optimizer={kind='adamw',learning_rate=0.1}", "optimizer"),
+        ("problem={kind='language-model',model='x',data='x.txt'}", "problem.kind"),
+        ("preset=diloco local.optimizer={kind='adamw',learning_rate=0.1}", "optimizer"),
+        ("audit={}", "[audit]"),
+        ("problem={kind='quadratic'}", "problem.kind"),
+        ("problem={kind='least-squares'}", "privacy.mode"),
         ("problem.standardize=true", "have no noise"),
-        ("attack.kind=ipm", "cannot repeat"),
-        ("devices.redraw=true", "protects no records"),
+        ("attack.kind=ipm", "privacy.mode"),
+        ("devices.redraw=true", "devices.redraw"),
         *((f"privacy.{key}={x}", key) for key in ("epsilon", "delta", "clip") for x in (0, "inf")),
         ("problem={kind='least-squares'} privacy={epsilon=1,delta=0.01}", "below 1/100"),
     ],

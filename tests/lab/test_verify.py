@@ -145,6 +145,7 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
         tmp_path,
         "audit.keep_replies=true",
         local=local,
+        preset="robust-low-bandwidth",
         step=None,
         estimator=None,
         compressor=None,

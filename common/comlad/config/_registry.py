@@ -176,8 +176,8 @@ def _check_fields(component: type[Any]) -> None:
     for name in (field.name for field in fields(component)):
         if name in vars(component) and name not in declared and name not in slots:
             raise ConfigError(
-                f"{name} = {vars(component)[name]!r} has no effect; annotate it as `{name}: TYPE = …` "
-                "and decorate the class with @dataclass(frozen=True)"
+                f"{name} = {vars(component)[name]!r} has no effect; annotate it as "
+                f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)"
             )
 
 

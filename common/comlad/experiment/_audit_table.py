@@ -1,19 +1,15 @@
 """The [audit] table, and the experiments in which audits cannot work."""
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 from comlad.config import require
-from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
 from comlad.estimators import ByzVrMarina, Estimator, can_recover_fully
-from comlad.problems import Problem
 
 # The SHA-256 of a device's estimator state before a reply, and after it.
 COMMITMENT_BYTES = 64
 # Relative to the largest gradient: a shift of all coordinates by more costs accuracy.
 MAX_TOLERANCE = 1e-2
-_NETWORKS = ("torch", "language-model", "vision")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,20 +54,10 @@ class Audit:
         require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
         require(self.closing >= 0, "closing", self.closing, "must be at least 0 rounds")
 
-    def check(self, problem: Problem, participants: int) -> None:
-        """Raise ConfigError if the server cannot compute so many replies to this problem."""
-        if is_on_devices(problem):
-            raise ConfigError(
-                '[audit]: must be left out with [problem] data = "devices": the server cannot '
-                "compute a reply again without its data; use a robust [aggregator]"
-            )
-        device = getattr(problem, "device", "cpu")
-        right = "must be 'cpu' with [audit]: a GPU may round so coarsely that honest devices fail"
-        require(device == "cpu", "[problem] device", device, right)
-        right = "must be false with [audit]: the bits of a reply would depend on a host's cores"
-        require(not getattr(problem, "all_cores", False), "[problem] all_cores", True, right)
-        right = f"must be at most {participants}, the replies of a round"
-        require((self.per_round or 1) <= participants, "[audit] per_round", self.per_round, right)
+    def check(self, participants: int) -> None:
+        """Raise ConfigError if a round has fewer updates than are to be audited."""
+        requirement = f"must be at most {participants}, the number of devices per round"
+        require((self.per_round or 1) <= participants, "per_round", self.per_round, requirement)
 
     def expected_count(self, rounds: int, participants: int) -> float:
         """The mean number of audits in a run in which none fails, with `alert` and `closing`."""
@@ -88,7 +74,7 @@ class Audit:
         if rounding > MAX_TOLERANCE:
             raise ConfigError(
                 f"[audit]: honest gradients may differ by {rounding:.1e} of the largest, which "
-                f"hides attacks: must be at most {MAX_TOLERANCE}; use a smaller [sampling] batch_size"
+                f"hides attacks: must be at most {MAX_TOLERANCE}; use a smaller batch_size"
             )
         is_rare = self.per_round is None and needs_commitments(estimator)
         per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)
@@ -98,24 +84,3 @@ class Audit:
 def needs_commitments(estimator: Estimator) -> bool:
     """Check for a part of a device's state that the server does not know, such as a momentum."""
     return not can_recover_fully(estimator) and type(estimator) is not ByzVrMarina
-
-
-def with_audit_defaults(
-    aggregator: dict[str, Any],
-    coding: dict[str, Any],
-    problem: dict[str, Any],
-    estimator: dict[str, Any],
-) -> dict[str, Any]:
-    """These tables of a file by name, with the defaults of an audited run.
-
-    ARC bounds an attack until it is found. With tasks that are redrawn, the subsets of a device
-    that is out go to the others. An estimator with a state does better if its subset stays.
-    """
-    keeps_subsets = problem.get("weights") == "samples" or problem.get("split_among") == "honest"
-    keeps_subsets |= estimator.get("kind", "plain") != "plain"
-    if coding.get("kind", "cyclic") == "cyclic" and not keeps_subsets:
-        coding = {"tasks": "redrawn", **coding}
-    if problem.get("kind") in _NETWORKS and problem.get("device", "auto") == "auto":
-        problem = {**problem, "device": "cpu"}
-    aggregator = aggregator or {"before": [{"kind": "arc"}]}
-    return {"aggregator": aggregator, "coding": coding, "problem": problem}

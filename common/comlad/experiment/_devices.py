@@ -154,7 +154,12 @@ class Sampling:
 
     def __post_init__(self) -> None:
         requirement = "must be at least 1 sample, and less than 2^31"
-        require(self.batch_size is None or 1 <= self.batch_size < 2**31, "batch_size", self.batch_size, requirement)
+        require(
+            self.batch_size is None or 1 <= self.batch_size < 2**31,
+            "batch_size",
+            self.batch_size,
+            requirement,
+        )
 
     def share(self, objective: Objective) -> float:
         """b/m, the fraction of all samples that is drawn in a round.
@@ -168,7 +173,12 @@ class Sampling:
         if not isinstance(objective, FiniteSumObjective):
             raise invalid("batch_size", self.batch_size, requirement)
         sizes = objective.sizes
-        require(int(sizes.min()) > 0, "batch_size", self.batch_size, "must be left out: a subset is empty")
+        require(
+            int(sizes.min()) > 0,
+            "batch_size",
+            self.batch_size,
+            "must be left out: a subset is empty",
+        )
         return float(np.minimum(sizes, self.batch_size).sum() / max(sizes.sum(), 1))
 
 

@@ -1,15 +1,15 @@
-"""The [evaluation] table: after which rounds, and on which samples, the model is evaluated."""
+"""The [evaluation] table: when and on which samples the model is evaluated."""
 
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.datasets import sample_data
+from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Problem
 from comlad.rng import Stream, run_generator
 
-# Default rounds between two measurements of replies. Those of ten devices take as long as a
-# twentieth of a small round in one process.
+# The default of `distances`. Measuring ten updates costs about 5% of a small in-process round.
 _DISTANCES = 10
 
 
@@ -18,16 +18,15 @@ class Evaluation:
     """The [evaluation] table.
 
     Args:
-        every: Rounds between two evaluations of the model, which is also evaluated after the last
-            round (default: 1; 10 for neural networks).
-        samples: The largest number of training samples, and of held-out samples, on which the
-            model is evaluated; they are drawn once, from the run's seed. "all": on every sample
-            (default: "all"; 5000 for neural networks).
-        gradients: Whether to measure `gradient_norm` as well, and `estimate_error` for estimators
-            of which the server keeps the estimates.
-        distances: Rounds between two measurements of the devices' replies: the distance of each
-            vector from the aggregate, and the time that it took. Also after the last round
-            (default: `every` if that is given, else 10).
+        every: The number of rounds between evaluations. The final model is always evaluated
+            (default: 1; 10 for neural networks).
+        samples: The maximum number of training samples, and of held-out samples, to evaluate on,
+            or "all". They are drawn once from the seed (default: "all"; 5000 for neural networks).
+        gradients: Whether to also measure `gradient_norm`, and `estimate_error` if the server
+            keeps gradient estimates.
+        distances: The number of rounds between measurements of each update's latency and distance
+            from the aggregate. The last round is always measured (default: `every` if set,
+            otherwise 10).
     """
 
     every: int | None = None
@@ -38,12 +37,12 @@ class Evaluation:
     def __post_init__(self) -> None:
         samples = self.samples
         for key, rounds in (("every", self.every), ("distances", self.distances)):
-            require(rounds is None or rounds >= 1, key, rounds, "must be at least 1 round")
+            require(rounds is None or rounds >= 1, key, rounds, "must be at least 1")
         valid = not isinstance(samples, int) or samples >= 1
-        require(valid, "samples", samples, 'must be at least 1 sample, or "all"')
+        require(valid, "samples", samples, 'must be at least 1 or "all"')
 
     def resolved(self, objective: Objective) -> "Evaluation":
-        """The table with the defaults of the objective."""
+        """Fill in the objective's defaults."""
         return replace(
             self,
             every=self.every or objective.evaluation_every,
@@ -52,31 +51,22 @@ class Evaluation:
         )
 
     def is_due(self, closed: int, rounds: int) -> bool:
-        """Whether the model is evaluated when `closed` of `rounds` rounds are closed."""
+        """Return True if the model is evaluated after `closed` out of `rounds` rounds."""
         assert self.every is not None  # resolved
         return closed % self.every == 0 or closed == rounds
 
     def measures_replies(self, closed: int, rounds: int) -> bool:
-        """Whether the replies of the last of `closed` rounds, of `rounds`, are measured."""
+        """Return True if the updates are measured in round `closed` out of `rounds`."""
         assert self.distances is not None  # resolved
         return closed % self.distances == 0 or closed == rounds
 
     def objective(self, problem: Problem, data: Data, whole: Objective, seed: int) -> Objective:
-        """The objective for the samples on which the model is evaluated.
-
-        Args:
-            problem: The problem.
-            data: All of its data.
-            whole: The objective for all data, which is returned if there are not more samples.
-            seed: The run's.
-
-        Raises:
-            ConfigError: `samples` is a number, but the problem has no samples.
-        """
+        """The objective on the evaluation samples; `whole` if these are all of the data."""
         if not isinstance(self.samples, int):
             return whole
         if "sizes" not in data.train:
-            raise invalid("samples", self.samples, "must be left out: the problem has no samples")
+            message = "samples cannot be used because this problem has no samples; remove the key"
+            raise ConfigError(message, key="samples", code="conflict")
         counts = [int(data.train["sizes"].sum()), *map(len, data.held_out.values())]
         if max(counts) <= self.samples:
             return whole

@@ -1,4 +1,4 @@
-"""An experiment with `data = "devices"`: the scales that devices state, and their samples."""
+"""Prepare an experiment with `data = "devices"`: feature scales and the devices' samples."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import numpy as np
 
-from comlad.config import invalid
 from comlad.datasets import (
     Scales,
     device_arrays,
@@ -19,6 +18,7 @@ from comlad.datasets import (
     scale_warnings,
     with_common_scales,
 )
+from comlad.errors import ConfigError
 from comlad.experiment._prepare import Prepared, prepare
 from comlad.experiment._start import with_scales_of
 from comlad.problems import Arrays, Problem
@@ -26,10 +26,7 @@ from comlad.rng import device_key
 
 
 def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prepared:
-    """Prepare an experiment with open columns again, with the scales that devices have stated.
-
-    The warnings of the new data are those about the scales.
-    """
+    """Prepare the experiment again with the feature scales that the devices have reported."""
     experiment = prepared.experiment
     problem = experiment.problem
     assert is_on_devices(problem)
@@ -38,7 +35,7 @@ def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prep
 
 
 def with_earlier_scales(prepared: Prepared, table: Mapping[str, Any]) -> Prepared:
-    """Prepare an experiment with open columns again, with the scales in a run's [problem] table."""
+    """Prepare the experiment again with the feature scales in an earlier run's [problem] table."""
     problem = with_scales_of(prepared.experiment.problem, table)
     return prepare(replace(prepared.experiment, problem=problem))
 
@@ -49,21 +46,22 @@ def with_device_data(
     reporting: Collection[int] = (),
     devices: Sequence[int] | None = None,
 ) -> Prepared:
-    """Add the devices' own samples, to run all devices on this machine.
+    """Load the devices' own samples, so that all devices can run on this machine.
 
     Args:
         prepared: An experiment with `data = "devices"`.
-        source: Named as in the key `data`, with {device} in place of the device's id.
-        reporting: The ids of devices that hold out a part of their samples to report on.
-        devices: The ids of the devices that have samples; None: all. What the others compute must
-            not be used.
+        source: A data source as in the key `data`, with {device} as a placeholder for the ID.
+        reporting: The devices that hold out some samples to report metrics on.
+        devices: The devices that have samples (default: all). The updates of any other device are
+            meaningless.
 
     Raises:
-        ConfigError: The experiment has data itself, or that of a device does not fit it.
+        ConfigError: The server has the data itself, or a device's data does not fit the problem.
     """
     problem, count = prepared.experiment.problem, prepared.experiment.devices.count
     if not is_on_devices(problem):
-        raise invalid("--data", source, 'must be left out unless [problem] data = "devices"')
+        message = '--data requires [problem] data = "devices"; set that key or remove the option'
+        raise ConfigError(message, key="--data", code="conflict")
     samples = read_device_samples(problem, source, devices or range(count))
     if open_columns(problem):
         stated = {i: scales for i in samples if (scales := disclosed_scales(problem, samples[i]))}
@@ -93,10 +91,7 @@ def with_device_data(
 
 
 def _without_empty_subsets(arrays: Arrays) -> Arrays:
-    """The samples of all devices, and a copy of the first one for each device that has none.
-
-    Otherwise no minibatch could be drawn from its subset.
-    """
+    """Give each device without samples a copy of the first one, so minibatches can be drawn."""
     sizes = arrays["sizes"].astype(np.int64)
     if sizes.min() > 0:
         return arrays

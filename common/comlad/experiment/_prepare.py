@@ -47,10 +47,9 @@ from comlad.datasets import (
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds, aggregates_messages
 from comlad.experiment._audit_table import COMMITMENT_BYTES, needs_commitments
+from comlad.experiment._custom_components import check_custom_components
 from comlad.experiment._devices import Local
-from comlad.experiment._exchange import check_exchange, with_default_batch
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._own_parts import check_own_parts
 from comlad.experiment._privacy_table import NO_REPORTS, check_delta
 from comlad.experiment._start import read_start, start_tables, with_scales_of
 from comlad.problems import (
@@ -311,7 +310,6 @@ def prepare(experiment: Experiment) -> Prepared:
     Raises:
         ConfigError: The data cannot be read, or the experiment does not fit it.
     """
-    check_exchange(experiment)
     if experiment.local.optimizer is not None:
         experiment.local.optimizer.load()
     with error_context("[problem]"):
@@ -320,7 +318,7 @@ def prepare(experiment: Experiment) -> Prepared:
                 experiment = replace(experiment, problem=experiment.problem.pinned())
             problem, data, shown = _load(experiment)
             objective = problem.objective(shown)
-            experiment = with_default_batch(experiment, objective)
+            experiment = experiment.adapted_to(objective)
             if data.train:
                 objective.check_batches(experiment.sampling.batch_size)
         except MemoryError as error:
@@ -364,7 +362,7 @@ def prepare(experiment: Experiment) -> Prepared:
         audit=audit,
         privacy=experiment.privacy and experiment.privacy.resolved("simulated"),
     )
-    check_own_parts(experiment, objective)
+    check_custom_components(experiment, objective)
     if experiment.start_from is not None:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
     prepared = Prepared(experiment, data, objective, evaluated)
@@ -464,8 +462,6 @@ def _check_decodable(coding: DecodableCoding, compressor: Compressor, parts: int
     """Check that the decoder can use the compressed vectors, of `parts` equal parts each."""
     preserved, kinds = preserved_structure(compressor), _kinds(compressor)
     if coding.requires == "equality":
-        requirement = 'must compress without random draws at the devices; index = "common" has none'
-        require(preserved != "nothing", "kind", kinds, requirement)
         return
     requirement = 'must be linear in float64: identity, or a mask with index = "common"'
     require(preserved == "linearity", "kind", kinds, requirement)

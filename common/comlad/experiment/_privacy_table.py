@@ -11,12 +11,9 @@ from typing import Literal, cast
 
 import numpy as np
 
-from comlad.coding import CODINGS, Coding, Cyclic
-from comlad.config import invalid, replaces_only, require, write_fields
-from comlad.datasets import is_on_devices, listed, open_columns
+from comlad.config import replaces_only, require
+from comlad.datasets import is_on_devices, open_columns
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment._devices import Local
 from comlad.privacy import MAX_EPSILON, MIN_DELTA, SimulatedMechanism, mu_of
 from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
 
@@ -77,48 +74,19 @@ class Privacy:
         """The mechanism of a simulated run of so many rounds."""
         return SimulatedMechanism(self.clip, self.sigma(rounds))
 
-    def check_parts(
-        self, coding: Coding, estimator: Estimator, batch: int | None, local: Local, audited: bool
-    ) -> None:
-        """Raise ConfigError unless each record enters exactly one noisy sum in a round."""
-        if audited:
-            reason = "the server cannot compute replies with secret noise again"
-            raise ConfigError(f"[audit]: must be left out with [privacy]: {reason}")
-        right = 'must have load = 1 and tasks = "fixed" with [privacy]: a record would be in '
-        right += "several vectors of a round, or on several devices"
-        require(coding == Cyclic(1, "fixed"), "[coding]", CODINGS.write(coding), right)
-        right = "must be left out with [privacy]: the server knows the minibatches; use all samples"
-        require(batch is None, "[sampling] batch_size", batch, right)
-        several = "several gradients of a record in a round"
-        if local.steps > 1 or local != Local(learning_rate=local.learning_rate):
-            right = f"must be left out with [privacy], as [exchange]: local steps use {several}"
-            raise invalid("[local]", write_fields(local), right)
-        kind = ESTIMATORS.kind_of(estimator)
-        right = f"must be one of {listed(PRIVATE_ESTIMATORS)} with [privacy]: others may use "
-        require(kind in PRIVATE_ESTIMATORS, "[estimator] kind", kind, right + several)
-
-    def check_kind(self, problem: Problem) -> None:
-        """Raise ConfigError for a problem of comlad that cannot clip; needs no data or model."""
-        kind = PROBLEMS.kind_of(problem)
-        if kind in PROBLEMS.builtin and kind not in PRIVATE_PROBLEMS:
-            right = f"must be one of {listed(PRIVATE_PROBLEMS)} with [privacy]"
-            raise invalid("[problem] kind", kind, f"{right}: nothing bounds what a record can do")
-
     def check_problem(self, problem: Problem) -> None:
         """Raise ConfigError if a device would tell of its records beside its vectors.
 
         The problem must have all that the server takes from its own samples.
         """
-        self.check_kind(problem)
         if not is_on_devices(problem):
-            right = 'must be "simulated" unless [problem] data = "devices": the server has the data'
-            require(not self.is_protected, "[privacy] mode", self.mode, right)
-        elif open_columns(problem):
+            return
+        if open_columns(problem):
             raise ConfigError(
                 '[problem] must have standardize = "test" or false, or means and deviations (and '
                 "label_scale of a regression) with [privacy]: scales from devices have no noise"
             )
-        elif problem.classes is None and not problem.takes_numbers():
+        if problem.classes is None and not problem.takes_numbers():
             raise ConfigError("[problem] classes is missing: their number would tell of the labels")
 
     def check_objective(self, problem: Problem, objective: Objective) -> None:
@@ -134,14 +102,6 @@ class Privacy:
         require(clips, "[problem] kind", kind, right)
         clipping, model = cast("ClippingObjective", objective), np.zeros(objective.dimension)
         clipping.clipped_gradients(model, np.zeros(0, np.intp), np.zeros(clipping.sizes.sum()))
-
-    def check_attack(self, attack: object) -> None:
-        """Raise ConfigError for an omniscient attack in a protected run."""
-        if self.is_protected and getattr(attack, "uses_honest_vectors", False):
-            raise ConfigError(
-                "[attack]: must not use the honest vectors in a protected run: the attacker cannot "
-                'repeat their secret noise; try it with [privacy] mode = "simulated"'
-            )
 
     def check_simulated(self) -> None:
         """Raise ConfigError if the run is protected, for programs that can only simulate it."""

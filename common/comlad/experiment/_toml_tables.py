@@ -1,11 +1,14 @@
 """Read an experiment from the tables of its TOML file, and write it back."""
 
+import json
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields, replace
+from itertools import groupby
 from pathlib import Path, PurePath
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from comlad.aggregation import AGGREGATORS, Aggregation
 from comlad.attacks import ATTACKS, Attack
@@ -20,26 +23,23 @@ from comlad.config import (
     read_fields,
     read_toml,
     referenced_files,
-    unknown,
     with_assignments,
     without_directories,
     write_fields,
 )
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment._audit_table import Audit, with_audit_defaults
+from comlad.experiment._audit_table import Audit
 from comlad.experiment._devices import Devices, Downlink, Local, Sampling
 from comlad.experiment._evaluation import Evaluation
-from comlad.experiment._exchange import Exchange, with_exchange
 from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._presets import PRESETS, Given, fill_in
 from comlad.experiment._privacy_table import Privacy
 from comlad.problems import PROBLEMS, Pretrained
 from comlad.steps import STEPS
 
-T = TypeVar("T")
-
-# For each table: the registry that has its kinds, and the default `kind` (None: it is required).
-_PARTS: dict[str, tuple[Registry[Any], str | None]] = {
+# The tables with a `kind`: their registry, and the default kind (None if it is required).
+_COMPONENTS: dict[str, tuple[Registry[Any], str | None]] = {
     "problem": (PROBLEMS, None),
     "coding": (CODINGS, "cyclic"),
     "estimator": (ESTIMATORS, "plain"),
@@ -47,11 +47,18 @@ _PARTS: dict[str, tuple[Registry[Any], str | None]] = {
     "aggregator": (AGGREGATORS, "mean"),
     "attack": (ATTACKS, None),
     "step": (STEPS, "sgd"),
+    "preset": (PRESETS, None),
 }
-_TABLES = (
-    *("devices", "sampling", "local", "exchange", "downlink", "evaluation", "audit", "privacy"),
-    *_PARTS,
-)
+_SETTINGS: dict[str, Any] = {
+    "devices": Devices,
+    "sampling": Sampling,
+    "local": Local,
+    "downlink": Downlink,
+    "evaluation": Evaluation,
+    "audit": Audit,
+    "privacy": Privacy,
+}
+_TABLES = (*_SETTINGS, *_COMPONENTS)
 
 
 @dataclass(frozen=True)
@@ -71,13 +78,11 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
     """Read an experiment from a TOML file.
 
     Args:
-        path: The file.
-        assignments: `table.key=value` strings from --set, which override the file. If one changes
-            a `kind`, the file's parameters that the new kind lacks are dropped.
+        assignments: `table.key=value` strings from --set, which override the file. Changing a
+            `kind` drops the parameters that the new kind lacks.
 
     Raises:
-        ConfigError: The experiment is invalid; the message names the key, the value found and
-            what is allowed.
+        ConfigError: The file cannot be read, or the experiment is invalid.
     """
     directory = path.parent.absolute()
     tables = changed_tables(read_toml(path), assignments, directory)
@@ -88,7 +93,7 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
 def changed_tables(
     tables: dict[str, Any], assignments: Iterable[str], directory: Path
 ) -> dict[str, Any]:
-    """The tables of an experiment after assignments, as in `read_experiment_file`."""
+    """Apply assignments to the tables of an experiment, as `read_experiment_file` does."""
     assignments = list(assignments)
     tables = _without_replaced_parameters(tables, assignments, directory)
     return with_kept_tolerance(tables, with_assignments(tables, assignments))
@@ -98,61 +103,45 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
     """Read an experiment from the tables of a TOML file.
 
     Args:
-        tables: As `tomllib.load` returns them.
-        directory: The directory of the file, where relative paths in it start (default: the
-            current directory).
+        tables: The parsed file, as `tomllib.load` returns it.
+        directory: The base of relative paths (default: the current directory).
 
     Raises:
-        ConfigError: As in `read_experiment_file`.
+        ConfigError: The experiment is invalid.
     """
-    top_level = {key: value for key, value in tables.items() if key not in _TABLES}
-    known = [field.name for field in fields(_TopLevelKeys)]
-    for key in top_level:
-        if key not in known:
-            raise unknown("key", key, [*known, *_TABLES])
-    keys = read_fields(_TopLevelKeys, top_level)
-    tables = {name: _load_files(tables, name, directory) for name in _TABLES if name in tables}
-    devices, local = _read_table(Devices, tables, "devices"), _read_table(Local, tables, "local")
-    tables |= {name: _get_table(tables, name) for name in ("aggregator", "step", "downlink")}
-    tables = with_exchange(tables, _read_table(Exchange, tables, "exchange"), devices, local)
-    devices = _read_table(Devices, tables, "devices")  # with the deadline for an optimizer
-    audit = _read_table(Audit, tables, "audit") if "audit" in tables else None
-    if audit is not None:
-        names = "aggregator", "coding", "problem", "estimator"
-        tables |= with_audit_defaults(*(_get_table(tables, name) for name in names))
-    downlink = _read_table(Downlink, tables, "downlink")
-    sampling = _read_table(Sampling, tables, "sampling")
-    evaluation = _read_table(Evaluation, tables, "evaluation")
-    with error_context("[aggregator]"):
-        aggregation = Aggregation.from_table(_get_table(tables, "aggregator"))
-    problem = _read_part(tables, "problem")
-    if directory is not None and isinstance(problem, _HasPaths):
-        problem = problem.resolve_paths(directory)
-    start_from = keys.start_from and keys.start_from.replace("{seed}", str(keys.seed))
-    return Experiment(
-        name=keys.name,
-        seed=keys.seed,
-        rounds=keys.rounds,
-        devices=devices,
-        problem=problem,
-        coding=_read_part(tables, "coding"),
-        estimator=_read_part(tables, "estimator"),
-        compressor=_read_compressor(tables),
-        aggregator=aggregation,
-        attack=_read_attack(tables, devices, aggregation, directory),
-        step=_read_part(tables, "step"),
-        downlink=downlink,
-        sampling=sampling,
-        evaluation=evaluation,
-        local=local,
-        audit=audit,
-        privacy=_read_table(Privacy, tables, "privacy") if "privacy" in tables else None,
-        start_from=start_from and str(Path(directory or "", start_from).absolute()),
-    )
+    try:
+        return _read_experiment(tables, directory)
+    except ConfigError as error:
+        table, _, key = error.key.rpartition(".")
+        homes = _tables_with(key, tables, directory) if error.code == "unknown-name" else {}
+        if not homes or homes.get(table) == f"[{table}]":
+            raise
+        advice = homes.get(table) or " or ".join(homes.values())
+        raise ConfigError(
+            f"unknown key {error.key!r}; {key} belongs in {advice}",
+            key=error.key,
+            code=error.code if table in homes else "renamed",
+        ) from error
+
+
+def describe_filled_in(experiment: Experiment) -> list[str]:
+    """The settings that a preset or [audit] has filled in, one line per table."""
+    lines = []
+    for source, keys in experiment.filled_in.items():
+        settings = []
+        for key in keys:
+            value: Any = write_experiment(experiment)
+            for name in key.split("."):
+                value = value.get(name)
+            if value is not None:
+                settings.append(f"{key} = " + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(value)))
+        for _, group in groupby(settings, lambda setting: setting.partition(".")[0]):
+            lines.append(f"{source} sets {', '.join(group)}")
+    return lines
 
 
 def write_experiment(experiment: Experiment) -> dict[str, Any]:
-    """Write an experiment as TOML tables, with all defaults; `read_experiment` restores it."""
+    """Convert an experiment to tables for `read_experiment`, including all defaults."""
     stages = [COMPRESSORS.write(stage) for stage in chain_stages(experiment.compressor)]
     tables: dict[str, Any] = {
         "name": experiment.name,
@@ -184,10 +173,10 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
 
 
 def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
-    """The tables `after` a change; if it removed all Byzantine devices, with the f of `before`.
+    """Return `after`, with the f of `before` if the change removed all Byzantine devices.
 
-    So the rule stays the same, and the run shows what it costs without an attack. An f that is
-    too large for the new number of devices is not kept.
+    The aggregator then stays the same, so the run shows its cost without an attack. An f that is
+    too large for the new number of devices is dropped.
     """
     old, new = before.get("devices"), after.get("devices")
     if isinstance(old, Mapping) and isinstance(new, Mapping) and not new.get("byzantine"):
@@ -198,16 +187,88 @@ def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
 
 
 def python_files(experiment: Experiment) -> dict[Path, bytes]:
-    """The SHA-256 of each Python file to which an experiment refers."""
+    """The SHA-256 of each Python file that an experiment references."""
     tables = write_experiment(experiment)
     del tables["name"]  # the only string that may end in ".py" without being a reference
     return referenced_files(tables)
 
 
 def code_directories(experiment: Experiment) -> list[Path]:
-    """The values of --code for devices on this host: where Python files and models are."""
+    """The --code directories for local devices, which contain the Python files and models."""
     models = experiment.problem.directories if isinstance(experiment.problem, Pretrained) else []
     return sorted({path.parent for path in (*python_files(experiment), *models)})
+
+
+def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Experiment:
+    top_level = {key: value for key, value in given.items() if key not in _TABLES}
+    keys = read_fields(_TopLevelKeys, top_level, _TABLES)
+    tables = {name: _load_table(name, given[name], directory) for name in _TABLES if name in given}
+    tables, filled_in = _with_defaults(tables)
+    devices = _read_settings(tables, "devices")
+    with error_context("[aggregator]"):
+        aggregation = Aggregation.from_table(tables.get("aggregator", {}))
+    problem = _read_component(tables, "problem")
+    if directory is not None and isinstance(problem, _HasPaths):
+        problem = problem.resolve_paths(directory)
+    start_from = keys.start_from and keys.start_from.replace("{seed}", str(keys.seed))
+    return Experiment(
+        name=keys.name,
+        seed=keys.seed,
+        rounds=keys.rounds,
+        devices=devices,
+        problem=problem,
+        coding=_read_component(tables, "coding"),
+        estimator=_read_component(tables, "estimator"),
+        compressor=_read_compressor(tables),
+        aggregator=aggregation,
+        attack=_read_attack(tables, devices, aggregation, directory),
+        downlink=_read_settings(tables, "downlink"),
+        sampling=_read_settings(tables, "sampling"),
+        evaluation=_read_settings(tables, "evaluation"),
+        local=_read_settings(tables, "local"),
+        audit=_read_settings(tables, "audit") if "audit" in tables else None,
+        privacy=_read_settings(tables, "privacy") if "privacy" in tables else None,
+        step=_read_component(tables, "step"),
+        start_from=start_from and str(Path(directory or "", start_from).absolute()),
+        filled_in=filled_in,
+    )
+
+
+def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, list[str]]]:
+    """Apply the preset and the defaults of [audit]; also return the keys that each has set."""
+    filled_in = {}
+    if "preset" in tables:
+        preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
+        parsed = (_read_settings(tables, name) for name in ("devices", "local"))
+        given = Given(tables, *parsed, problem=_read_component(tables, "problem"))
+        with error_context("[preset]"):
+            tables, filled_in[source] = fill_in(tables, preset.defaults(given))
+    if "audit" in tables:
+        # `prepare` chooses these two, because they depend on the estimator.
+        keys = [f"audit.{key}" for key in ("per_round", "alert") if key not in tables["audit"]]
+        if getattr(_read_component(tables, "problem"), "device", None) == "auto":
+            tables = {**tables, "problem": {**tables["problem"], "device": "cpu"}}
+            keys.append("problem.device")
+        filled_in["[audit]"] = keys
+    return tables, filled_in
+
+
+def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None) -> dict[str, str]:
+    """Describe the tables that accept a key, preferring those whose chosen kind accepts it."""
+    homes, other_kinds = {}, {}
+    for name, cls in ({"": _TopLevelKeys} | _SETTINGS).items():
+        if key in _field_names(cls):
+            homes[name] = f"[{name}]" if name else "the top level of the file"
+    for name, (registry, _) in _COMPONENTS.items():
+        if key in _parameters(name, tables.get(name, {}), directory):
+            homes[name] = f"[{name}]"
+        elif kinds := [kind for kind, cls in registry.builtin.items() if key in _field_names(cls)]:
+            other_kinds[name] = f"[{name}] with kind {' or '.join(map(repr, kinds))}"
+    return homes or other_kinds
+
+
+def _field_names(cls: Any) -> set[str]:
+    return {field.name for field in fields(cls)}
 
 
 def _without_replaced_parameters(
@@ -219,65 +280,61 @@ def _without_replaced_parameters(
         table: Any = tables
         for key in keys[:-1]:
             table = table.get(key) if isinstance(table, dict) else None
-        if keys[-1] == "kind" and isinstance(table, dict) and keys[-2] in _PARTS:
+        if keys[-1] == "kind" and isinstance(table, dict) and keys[-2] in _COMPONENTS:
             old = _parameters(keys[-2], table, directory)
             for name in old - _parameters(keys[-2], {"kind": value}, directory):
                 table.pop(name, None)
     return tables
 
 
-def _parameters(name: str, table: dict[str, Any], directory: Path) -> set[str]:
-    """The names of the parameters of a table's kind; empty if the kind is unknown."""
+def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
+    """The parameter names of a table's kind; empty if the kind is unknown."""
+    table = table if isinstance(table, Mapping) else {"kind": table}
     if name == "attack" and "command" in table:
         return {"command"}
-    registry, default = _PARTS[name]
+    registry, default = _COMPONENTS[name]
     try:
         kind = load_parts({"kind": table.get("kind", default)}, directory)["kind"]
-        return {field.name for field in fields(registry.lookup(str(kind)))}
+        return _field_names(registry.lookup(str(kind)))
     except ConfigError:  # `read_experiment` reports it, unless the kind is replaced
         return set()
 
 
-def _load_files(tables: Mapping[str, Any], name: str, directory: PurePath | None) -> Any:
-    """Load the classes and functions of a table: `kind = "./my_attack.py:Mirror"`."""
+def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
+    """Check that a value is a table, and load the Python files that it references."""
+    if name == "preset" and isinstance(table, str):
+        table = {"kind": table}
+    if not isinstance(table, Mapping | list if name == "compressor" else Mapping):
+        key = "kind" if name in _COMPONENTS else fields(_SETTINGS[name])[0].name
+        hint = f"set {name}.{key} instead"
+        raise invalid(name, table, "must be a table", hint, code="wrong-type")
     with error_context(f"[{name}]"):
-        return load_parts(tables[name], directory)
+        return load_parts(table, directory)
 
 
-def _get_table(tables: Mapping[str, Any], name: str) -> dict[str, Any]:
-    table = tables.get(name, {})
-    if not isinstance(table, Mapping):
-        raise invalid(name, table, f"must be a table, [{name}]")
-    return dict(table)
-
-
-def _read_table(cls: type[T], tables: Mapping[str, Any], name: str) -> T:
-    table = _get_table(tables, name)
+def _read_settings(tables: Mapping[str, Any], name: str) -> Any:
     with error_context(f"[{name}]"):
-        return read_fields(cls, table)
+        return read_fields(_SETTINGS[name], tables.get(name, {}), name=name)
 
 
-def _read_part(tables: Mapping[str, Any], name: str) -> Any:
-    registry, default = _PARTS[name]
-    table = _get_table(tables, name)
-    if default is not None:
-        table.setdefault("kind", default)
+def _read_component(tables: Mapping[str, Any], name: str) -> Any:
+    registry, default = _COMPONENTS[name]
+    table = ({"kind": default} if default else {}) | tables.get(name, {})
     with error_context(f"[{name}]"):
-        without_directories(table)  # raises if a device could not tell the files apart
+        without_directories(table)  # raises if two plug-in files have the same name
         return registry.read(table)
 
 
 def _read_compressor(tables: Mapping[str, Any]) -> Compressor:
     stage_tables = tables.get("compressor")
     if not isinstance(stage_tables, list):
-        compressor: Compressor = _read_part(tables, "compressor")
+        compressor: Compressor = _read_component(tables, "compressor")
         return compressor
     stages = []
     for number, table in enumerate(stage_tables, 1):
-        place = f"[[compressor]] stage {number}"
-        if not isinstance(table, Mapping):
-            raise invalid(place, table, "must be a table")
-        with error_context(place):
+        with error_context("[[compressor]]"), error_context(f"stage {number}"):
+            if not isinstance(table, Mapping):
+                raise ConfigError(f"must be a table, but is {table!r}", code="wrong-type")
             stages.append(COMPRESSORS.read(table))
     return chain_compressors(stages)
 
@@ -290,7 +347,7 @@ def _read_attack(
 ) -> Attack | Command | None:
     if "attack" not in tables:
         return None
-    table = _get_table(tables, "attack")
+    table = tables["attack"]
     with error_context("[attack]"):
         if "command" not in table:
             return ATTACKS.read(_with_known_parameters(table, devices, aggregation))
@@ -304,10 +361,10 @@ def _read_attack(
 def _with_known_parameters(
     table: dict[str, Any], devices: Devices, aggregation: Aggregation
 ) -> dict[str, Any]:
-    """Add the attack's missing parameters that the experiment determines."""
+    """Fill in the attack parameters that follow from the rest of the experiment."""
     known = {
         "f": devices.byzantine_per_round,  # the actual number
-        "tolerate": devices.tolerated_per_round,  # the number that the rule expects
+        "tolerate": devices.tolerated_per_round,  # the number that the aggregator assumes
         "aggregator": aggregation,
     }
     return ATTACKS.with_defaults(table, known)

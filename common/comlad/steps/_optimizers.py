@@ -29,7 +29,7 @@ class Optimizer(ABC):
 
     learning_rate: float
     warmup: int = 0
-    clip: float = 1.0
+    clip: float = 0.0
     weight_decay: float = 0.0
 
     def __post_init__(self) -> None:

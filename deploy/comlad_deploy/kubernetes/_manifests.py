@@ -11,7 +11,7 @@ from pathlib import Path
 from comlad.config import require, write_ids
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
-from comlad.experiment import Command, Experiment, process_groups
+from comlad.experiment import Experiment, process_groups
 from comlad.problems import NeuralNetwork
 from comlad_deploy.files import write_bytes, write_text
 from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles
@@ -41,19 +41,11 @@ class Deployment:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
         hint = "use at most 63 lowercase letters, digits and inner hyphens"
         require(is_name, "--namespace", self.namespace, "must be a valid Kubernetes name", hint)
-        if isinstance(self.experiment.attack, Command):
-            message = "[attack] command is not supported on Kubernetes; use [attack] kind instead"
-            raise ConfigError(message, key="attack.command", code="conflict")
+        self.experiment.check_compatibility("kubernetes")
         if not is_on_devices(self.experiment.problem):
             if self.data is not None:
                 message = '--data requires an experiment with [problem] data = "devices"'
                 raise ConfigError(message, key="--data", code="conflict")
-        elif (privacy := self.experiment.privacy) is not None and privacy.mode != "simulated":
-            message = (
-                'Kubernetes supports only [privacy] mode = "simulated", because one volume holds '
-                "all the data; for real protection, each data owner must run comlad-device --ledger"
-            )
-            raise ConfigError(message, key="privacy.mode", code="conflict")
         elif "{device}" not in self.own_entry:
             message = (
                 "--data must start with a separate file or directory for each device, such as "

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +13,7 @@ from comlad.config import require
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
     changed_tables,
+    describe_filled_in,
     prepare,
     read_experiment,
     read_experiment_file,
@@ -99,6 +101,8 @@ def run(
     if data is not None:
         prepared = with_device_data(prepared, data)
     prepared.check_device_data()
+    for line in describe_filled_in(prepared.experiment) if progress else ():
+        print(line, file=sys.stderr)
     for warning in (*run_warnings(prepared), *prepared.check_weights()):
         logger.warning("%s", warning)
     with (

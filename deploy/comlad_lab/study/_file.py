@@ -316,6 +316,8 @@ def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
     result = dict(tables)
     for key, change in changes.items():
         old = result.get(key)
+        if key == "preset" and isinstance(old, str):
+            old = {"kind": old}
         if isinstance(change, Mapping) and "kind" not in change and isinstance(old, Mapping):
             result[key] = _changed(old, change)
         else:

@@ -22,7 +22,8 @@ FIXED = {"tasks": "fixed"}
 
 def audited(*assignments: str, **changes: Any) -> Prepared:
     devices = {"count": 5, "byzantine": [1, 3]}
-    own = {"rounds": 6, "devices": devices, "aggregator": None, "audit": {"closing": 2}}
+    arc = {"before": [{"kind": "arc"}]}
+    own = {"rounds": 6, "devices": devices, "aggregator": arc, "audit": {"closing": 2}}
     return small(*assignments, **own | changes)
 
 
@@ -210,8 +211,8 @@ class TestAnExcludedDevice:
 
 
 class TestTheTable:
-    def test_brings_arc_and_redrawn_tasks(self) -> None:
-        prepared = audited(coding=None)
+    def test_accepts_arc_and_redrawn_tasks_without_a_warning(self) -> None:
+        prepared = audited(coding={"tasks": "redrawn"})
         written = write_experiment(prepared.experiment)
 
         assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
@@ -224,17 +225,17 @@ class TestTheTable:
             audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
         )
 
-        assert "no clipping" in clip
-        assert "trained without it" in data
+        assert "arc" in clip
+        assert "reassign" in data
 
     @pytest.mark.parametrize(
         ("changes", "error"),
         [
             (
                 {"problem": {"kind": "logistic-regression", "data": "devices", "test": "digits"}},
-                "without its data",
+                "[audit]",
             ),
-            ({"audit": {"per_round": 6}}, "must be at most 5"),
+            ({"audit": {"per_round": 6}}, "at most 5"),
             ({"audit": {"per_round": 0}}, "must be above 0"),
             ({"audit": {"by_distance": 1.0}}, "below 1"),
         ],

@@ -16,15 +16,15 @@ from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import Participation
 from comlad.session import Simulation
 
-RECIPES = ["round-robin", "top-k", "all"]
+RECIPES = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": "diloco"}
 Q = 200
 
 
 def recipe(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
-    exchange: dict[str, Any] = {"coordinates": coordinates}
+    preset: dict[str, Any] = {"kind": RECIPES[coordinates]}
     if coordinates != "all":
-        exchange["bits"] = 0.7
-    return prepare(read_experiment(exchanging(*assignments, exchange=exchange, **changes)))
+        preset["bits_per_parameter"] = 0.7
+    return prepare(read_experiment(exchanging(*assignments, preset=preset, **changes)))
 
 
 def attacked(coordinates: str, kind: str, *assignments: str, **changes: Any) -> Prepared:

@@ -60,7 +60,9 @@ def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
     assert written(settings)["downlink"].get("bits") == bits
 
 
-@pytest.mark.parametrize(("key", "batch"), [("", 8), ("sampling.batch_size=3", 3), ("sampling.batch_size=2", 2)])
+@pytest.mark.parametrize(
+    ("key", "batch"), [("", 8), ("sampling.batch_size=3", 3), ("sampling.batch_size=2", 2)]
+)
 def test_has_minibatches(key: str, batch: int) -> None:
     assert written(key)["sampling"]["batch_size"] == batch
 

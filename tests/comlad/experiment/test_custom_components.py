@@ -133,7 +133,12 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
             [],
             "must have a state",
         ),
-        ("problem least-squares", OBJECTIVE, ["sampling.batch_size=1"], "replace sampled_gradients too"),
+        (
+            "problem least-squares",
+            OBJECTIVE,
+            ["sampling.batch_size=1"],
+            "replace sampled_gradients too",
+        ),
         (
             "problem softmax-regression",
             "def load(self, subsets, seed): ...",

@@ -1,4 +1,4 @@
-"""Refuse parts of one's own of which a run would ignore a method or a state."""
+"""Refuse custom components whose overridden methods or state a run would silently ignore."""
 
 import numpy as np
 
@@ -11,8 +11,8 @@ from comlad.experiment._experiment import Experiment
 from comlad.problems import Objective
 
 
-def check_own_parts(experiment: Experiment, objective: Objective) -> None:
-    """Raise ConfigError if the run would not use what a subclass has replaced or added."""
+def check_custom_components(experiment: Experiment, objective: Objective) -> None:
+    """Raise ConfigError if the run would bypass a method or state that a subclass defines."""
     with error_context("[problem]"):
         problem = experiment.problem
         _require_both(objective, "gradients_at", "gradients")
@@ -20,13 +20,14 @@ def check_own_parts(experiment: Experiment, objective: Objective) -> None:
             _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch_size")
         if is_on_devices(problem) and type(problem).load is not SampleData.load:
             raise ConfigError(
-                f'{type(problem).__name__} replaces load, which is not called with data = "devices"'
-                ": must replace preprocessed instead"
+                f"{type(problem).__name__} overrides load, which is not called with "
+                'data = "devices"; override preprocessed instead',
+                code="conflict",
             )
     with error_context("[aggregator]"):
-        for part in (experiment.aggregator.rule, *experiment.aggregator.before):
+        for component in (experiment.aggregator.rule, *experiment.aggregator.before):
             for shortcut in ("column_rule", "column_transform", "aggregate_sparse"):
-                _require_both(part, shortcut, "__call__")
+                _require_both(component, shortcut, "__call__")
     with error_context("[attack]"):
         _require_both(experiment.attack, "own_factor", "__call__")
     with error_context("[compressor]"):
@@ -38,16 +39,17 @@ def check_own_parts(experiment: Experiment, objective: Objective) -> None:
             _check_state(experiment.estimator, objective, width)
 
 
-def _require_both(part: object, method: str, used: str, when: str = "in most runs") -> None:
-    if replaces_only(type(part), method, used):
+def _require_both(component: object, method: str, used: str, when: str = "in most runs") -> None:
+    if replaces_only(type(component), method, used):
         raise ConfigError(
-            f"{type(part).__name__} replaces {method}: must replace {used} too, which is called "
-            f"in its place {when}"
+            f"{type(component).__name__} overrides {method} but not {used}, which is called "
+            f"instead {when}; override both",
+            code="missing",
         )
 
 
 def _check_state(estimator: Estimator, objective: Objective, width: int) -> None:
-    """Try a first round: a state that is not declared is neither kept nor restored."""
+    """Run one round to detect undeclared state, which would be neither kept nor restored."""
     vector = np.ones(width, objective.dtype)
     local = LocalGradient(np.ones(objective.dimension, objective.dtype), vector)
     residual, device = estimator.residual(*estimator.update(local, {}))
@@ -56,9 +58,11 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
     size = estimator.state_size
     if len(server) > size.server or len(device) > size.device:
         raise ConfigError(
-            f"has state_size = {size}: must be at least "
-            f"StateSize(server={len(server)}, device={len(device)}), the vectors that it keeps"
+            f"declares state_size = {size}, but keeps more vectors; declare "
+            f"StateSize(server={len(server)}, device={len(device)})",
+            code="mismatch",
         )
     first, later = (estimator.sends_uncompressed(False, first) for first in (True, False))
     if first != later and not is_stateful(estimator):
-        raise ConfigError("must have a state for sends_uncompressed to tell first replies apart")
+        message = "treats the first update specially in sends_uncompressed, which requires state"
+        raise ConfigError(f"{message}; declare a state_size", code="missing")

@@ -1,0 +1,334 @@
+"""The compatibility table: the features that cannot be combined, with the reason and the fix.
+
+The table is checked when an experiment is read, and again by every device that joins a private run.
+docs/compatibility.md is generated from it. Combinations that work but train poorly are not listed
+here; they get a warning.
+"""
+
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+from comlad.aggregation import Aggregation, UsesTrustedDevice
+from comlad.coding import Coding, Cyclic, DecodableCoding
+from comlad.compression import Compressor, mask_scope, preserved_structure
+from comlad.datasets import is_on_devices, weights_by_samples
+from comlad.errors import ConfigError
+from comlad.estimators import ESTIMATORS, DiLoCo, Estimator, is_stateful, keeps_device_state
+from comlad.experiment._devices import Devices, Local
+from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
+from comlad.problems import PROBLEMS, Problem
+
+Runner = Literal["inprocess", "kubernetes"]
+
+
+class Setup(NamedTuple):
+    """The settings that determine a run's features. A device omits those it does not know."""
+
+    problem: Problem
+    coding: Coding
+    estimator: Estimator
+    compressor: Compressor
+    batch_size: int | None
+    local: Local
+    audited: bool
+    privacy: Privacy | None
+    attack: object
+    devices: Devices = Devices(1)
+    aggregator: Aggregation | None = None
+    measures_gradients: bool = False
+    runner: Runner | None = None
+
+
+class Feature(NamedTuple):
+    """A property of a run: its name in messages, the setting that causes it, and its test."""
+
+    name: str
+    key: str
+    applies: Callable[[Setup], object]
+
+
+class Conflict(NamedTuple):
+    """Feature `a` cannot be combined with feature `b`; if `requires`, it cannot run without `b`."""
+
+    a: Feature
+    b: Feature
+    reason: str
+    fix: str
+    kind: Literal["impossible", "not implemented"] = "impossible"
+    requires: bool = False
+
+    def __str__(self) -> str:
+        relation = "requires" if self.requires else "cannot be combined with"
+        return f"{self.a.name} {relation} {self.b.name}: {self.reason}; {self.fix}"
+
+
+def check_compatibility(setup: Setup) -> None:
+    """Raise ConfigError for the first row of the table that applies."""
+    for row in CONFLICTS:
+        if bool(row.b.applies(setup)) != row.requires and row.a.applies(setup):
+            raise ConfigError(str(row), key=row.a.key, code="conflict")
+
+
+def _is_omniscient(setup: Setup) -> bool:
+    return getattr(setup.attack, "uses_honest_vectors", False)
+
+
+_AUDIT = Feature("[audit]", "audit", lambda s: s.audited)
+_PRIVACY = Feature("[privacy]", "privacy", lambda s: s.privacy)
+_PROTECTED = Feature(
+    '[privacy] mode = "protected"', "privacy.mode", lambda s: s.privacy and s.privacy.is_protected
+)
+_PRIVATE_DATA = Feature(
+    "[privacy] for the devices' own data",
+    "privacy.mode",
+    lambda s: s.privacy and s.privacy.mode != "simulated" and is_on_devices(s.problem),
+)
+_OWN_DATA = Feature(
+    '[problem] data = "devices"', "problem.data", lambda s: is_on_devices(s.problem)
+)
+_GPU = Feature("a GPU", "problem.device", lambda s: getattr(s.problem, "device", "cpu") != "cpu")
+_ALL_CORES = Feature(
+    "[problem] all_cores", "problem.all_cores", lambda s: getattr(s.problem, "all_cores", False)
+)
+_HONEST_SPLIT = Feature(
+    '[problem] split_among = "honest"',
+    "problem.split_among",
+    lambda s: getattr(s.problem, "split_among", None) == "honest",
+)
+_WEIGHTS = Feature(
+    '[problem] weights = "samples"', "problem.weights", lambda s: weights_by_samples(s.problem)
+)
+# Privacy uses allowlists, so a new component is refused until it has been reviewed. A custom
+# problem is checked later, once its objective exists.
+_UNCLIPPED = Feature(
+    "a problem without per-sample gradient clipping",
+    "problem.kind",
+    lambda s: PROBLEMS.kind_of(s.problem) in PROBLEMS.builtin.keys() - PRIVATE_PROBLEMS,
+)
+_UNREVIEWED = Feature(
+    "a variance-reduced or custom estimator",
+    "estimator.kind",
+    lambda s: ESTIMATORS.kind_of(s.estimator) not in PRIVATE_ESTIMATORS,
+)
+_SHARED = Feature(
+    "[coding] with redundant or redrawn tasks", "coding", lambda s: s.coding != Cyclic(1, "fixed")
+)
+_DRACO = Feature("DRACO", "coding.kind", lambda s: isinstance(s.coding, DecodableCoding))
+_MINIBATCHES = Feature("[sampling] batch_size", "sampling.batch_size", lambda s: s.batch_size)
+_LOCAL_STEPS = Feature("[local] steps > 1", "local.steps", lambda s: s.local.steps > 1)
+_OPTIMIZER = Feature("[local] optimizer", "local.optimizer", lambda s: s.local.optimizer)
+_DILOCO = Feature("diloco", "estimator.kind", lambda s: isinstance(s.estimator, DiLoCo))
+_STATEFUL = Feature("a stateful estimator", "estimator.kind", lambda s: is_stateful(s.estimator))
+_VARIANCE_REDUCED = Feature(
+    "a variance-reduced estimator",
+    "estimator.kind",
+    lambda s: s.estimator.uses_last_model or s.estimator.full_round_probability,
+)
+_MARINA = Feature("byz-vr-marina", "estimator.kind", lambda s: s.estimator.uses_previous)
+_RANDOM = Feature(
+    "a compressor with per-device randomness",
+    "compressor",
+    lambda s: preserved_structure(s.compressor) == "nothing",
+)
+_SEEDED = Feature(
+    '[compressor] index = "seeded"',
+    "compressor.index",
+    lambda s: mask_scope(s.compressor) == "device",
+)
+_TRUSTED = Feature(
+    "an aggregator with a trusted device",
+    "aggregator.kind",
+    lambda s: s.aggregator and isinstance(s.aggregator.rule, UsesTrustedDevice),
+)
+_COMMAND = Feature("[attack] command", "attack.command", lambda s: hasattr(s.attack, "command"))
+_OMNISCIENT = Feature("an omniscient attack", "attack.kind", _is_omniscient)
+_OMNISCIENT_ON_STATE = Feature(
+    "an omniscient attack on stateful devices",
+    "attack.kind",
+    lambda s: _is_omniscient(s) and (keeps_device_state(s.estimator) or s.local.optimizer),
+)
+_OMNISCIENT_ON_MESSAGES = Feature(
+    "an omniscient attack on compressed messages",
+    "attack.kind",
+    lambda s: _is_omniscient(s) and s.local.optimizer,
+)
+_REDRAW = Feature("[devices] redraw", "devices.redraw", lambda s: s.devices.redraw)
+_PER_ROUND = Feature("[devices] per_round", "devices.per_round", lambda s: s.devices.per_round)
+_SAMPLES = Feature("[devices] samples", "devices.samples", lambda s: s.devices.samples)
+_CAP = Feature("[devices] cap", "devices.cap", lambda s: s.devices.cap)
+_TOLERATED_WEIGHT = Feature(
+    "[devices] tolerate as a fraction of the samples",
+    "devices.tolerate",
+    lambda s: isinstance(s.devices.tolerate, float) and weights_by_samples(s.problem),
+)
+_GRADIENT_METRICS = Feature(
+    "[evaluation] gradients", "evaluation.gradients", lambda s: s.measures_gradients
+)
+_INPROCESS = Feature("the in-process engine", "--engine", lambda s: s.runner == "inprocess")
+_KUBERNETES = Feature("comlad kubernetes", "", lambda s: s.runner == "kubernetes")
+
+_NOT_YET: Literal["not implemented"] = "not implemented"
+_ONE_GRADIENT = "privacy accounting covers only one gradient per record and round"
+_TWO_MODELS = "it compares the gradients at two models, which local steps do not provide"
+_IDENTICAL = "devices that share a subset must send identical vectors"
+_USE_WEIGHTS = 'set problem.weights = "samples"'
+_SIMULATE = 'set privacy.mode = "simulated"'
+_USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
+
+CONFLICTS = (
+    Conflict(_AUDIT, _PRIVACY, "the server cannot recompute secret noise", "remove [audit]"),
+    Conflict(_SHARED, _PRIVACY, "a record would contribute to several updates", "remove [coding]"),
+    Conflict(_OPTIMIZER, _PRIVACY, _ONE_GRADIENT, "remove [local]", _NOT_YET),
+    Conflict(_LOCAL_STEPS, _PRIVACY, _ONE_GRADIENT, "set local.steps = 1", _NOT_YET),
+    Conflict(
+        _MINIBATCHES,
+        _PRIVACY,
+        "privacy accounting assumes full batches, because the server knows which samples are drawn",
+        "remove sampling.batch_size",
+        _NOT_YET,
+    ),
+    Conflict(
+        _UNREVIEWED,
+        _PRIVACY,
+        _ONE_GRADIENT,
+        f'set estimator.kind = "plain" or one of {", ".join(PRIVATE_ESTIMATORS)}',
+        _NOT_YET,
+    ),
+    Conflict(
+        _UNCLIPPED,
+        _PRIVACY,
+        "the influence of a record would be unbounded",
+        f'set problem.kind = "least-squares" or one of {", ".join(PRIVATE_PROBLEMS)}',
+        _NOT_YET,
+    ),
+    Conflict(_OMNISCIENT, _PROTECTED, "the attacker cannot recompute secret noise", _SIMULATE),
+    Conflict(
+        _REDRAW,
+        _PROTECTED,
+        "every device would run comlad-byzantine, which adds no secret noise",
+        "set devices.redraw = false",
+    ),
+    Conflict(
+        _PROTECTED, _OWN_DATA, "otherwise the server already has the data", _SIMULATE, requires=True
+    ),
+    Conflict(
+        _PRIVATE_DATA,
+        _KUBERNETES,
+        "the pods share one data volume and keep no privacy ledger",
+        f"{_SIMULATE}, or let each data owner run comlad-device --ledger",
+        _NOT_YET,
+    ),
+    Conflict(
+        _AUDIT,
+        _OWN_DATA,
+        "the server cannot recompute an update without the data",
+        "remove [audit] and use a robust aggregator",
+    ),
+    Conflict(
+        _GPU,
+        _AUDIT,
+        "its floating-point rounding could make honest devices fail an audit",
+        'set problem.device = "cpu"',
+    ),
+    Conflict(
+        _ALL_CORES,
+        _AUDIT,
+        "floating-point rounding would depend on the number of cores",
+        "set problem.all_cores = false",
+    ),
+    Conflict(_SHARED, _OWN_DATA, "a device has only its own data", "remove [coding]"),
+    Conflict(
+        _GRADIENT_METRICS,
+        _OWN_DATA,
+        "the server has no training data",
+        "set evaluation.gradients = false",
+    ),
+    Conflict(
+        _HONEST_SPLIT,
+        _SHARED,
+        "Byzantine devices would also compute honest subsets",
+        'set problem.split_among = "all"',
+    ),
+    Conflict(
+        _HONEST_SPLIT,
+        _REDRAW,
+        "the set of honest devices changes every round",
+        'set problem.split_among = "all"',
+    ),
+    Conflict(
+        _WEIGHTS,
+        _SHARED,
+        "a weight belongs to a device that keeps one subset",
+        'set problem.weights = "scaled"',
+        _NOT_YET,
+    ),
+    Conflict(_SAMPLES, _WEIGHTS, "it limits the devices' weights", _USE_WEIGHTS, requires=True),
+    Conflict(_CAP, _WEIGHTS, "it limits the devices' weights", _USE_WEIGHTS, requires=True),
+    Conflict(
+        _PER_ROUND, _DRACO, "decoding needs all devices", "remove devices.per_round", _NOT_YET
+    ),
+    Conflict(
+        _PER_ROUND,
+        _TRUSTED,
+        "the trusted device must participate in every round",
+        "remove devices.per_round",
+    ),
+    Conflict(
+        _PER_ROUND,
+        _MARINA,
+        "each update builds on the previous round, so every device must participate",
+        "remove devices.per_round",
+    ),
+    Conflict(
+        _PER_ROUND,
+        _OMNISCIENT_ON_STATE,
+        "the attacker must simulate every honest device in every round",
+        "remove devices.per_round",
+        _NOT_YET,
+    ),
+    Conflict(
+        _TOLERATED_WEIGHT,
+        _PER_ROUND,
+        "that fraction could be a majority within one round",
+        "set devices.tolerate = 1 or another number of devices",
+    ),
+    Conflict(
+        _OPTIMIZER, _DRACO, f"{_IDENTICAL}, but their optimizer states differ", "remove [local]"
+    ),
+    Conflict(
+        _STATEFUL, _DRACO, "decoding needs the gradients of a single round", "remove [estimator]"
+    ),
+    Conflict(_MINIBATCHES, _DRACO, _IDENTICAL, "remove sampling.batch_size"),
+    Conflict(
+        _RANDOM,
+        _DRACO,
+        _IDENTICAL,
+        'remove [compressor], or use random-sparsification with index = "common"',
+    ),
+    Conflict(_VARIANCE_REDUCED, _OPTIMIZER, _TWO_MODELS, "remove [local]"),
+    Conflict(_VARIANCE_REDUCED, _LOCAL_STEPS, _TWO_MODELS, "set local.steps = 1"),
+    Conflict(
+        _DILOCO, _OPTIMIZER, "it sends model differences", "remove [estimator]", requires=True
+    ),
+    Conflict(_OPTIMIZER, _DILOCO, "it sends model differences", "remove [local]", requires=True),
+    Conflict(
+        _SEEDED,
+        _OMNISCIENT_ON_MESSAGES,
+        "the attacker does not know the honest devices' masks",
+        'set compressor.index = "common"',
+        _NOT_YET,
+    ),
+    Conflict(
+        _REDRAW,
+        _COMMAND,
+        "an external attacker is Byzantine in every round",
+        "set devices.redraw = false",
+    ),
+    Conflict(
+        _COMMAND,
+        _INPROCESS,
+        "an external attacker needs a server to connect to",
+        "use --engine processes",
+    ),
+    Conflict(_COMMAND, _KUBERNETES, "the pods only run comlad-byzantine", _USE_KIND, _NOT_YET),
+)

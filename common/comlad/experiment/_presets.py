@@ -1,0 +1,245 @@
+"""Presets: named bundles of settings for training with local steps.
+
+A preset only fills in keys that the experiment leaves unset. The experiment.toml of a run contains
+the resulting settings instead of the preset. docs/presets.md explains the values.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import ceil
+from typing import Any, Literal, NamedTuple, Protocol
+
+from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
+from comlad.config import Registry, require
+from comlad.datasets import SampleData
+from comlad.errors import ConfigError
+from comlad.experiment._devices import Devices, Local
+from comlad.problems import Problem
+
+Table = dict[str, Any]
+Bits = Literal[1, 2, 4, 8, 16, 32]
+
+_DEADLINE = {"deadline_s": 3600.0}
+_FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
+
+
+class Given(NamedTuple):
+    """The user's settings: all tables as written, and three of them parsed."""
+
+    tables: Table
+    devices: Devices
+    local: Local
+    problem: Problem
+
+
+class Preset(Protocol):
+    """A bundle of default settings."""
+
+    def defaults(self, given: Given) -> Table:
+        """The default keys, by table."""
+
+
+@dataclass(frozen=True, slots=True)
+class FedAvg:
+    """Federated averaging: the new model is the average of the devices' local models.
+
+    McMahan et al., AISTATS 2017, arXiv 1602.05629. Set [local] steps, and either [local]
+    learning_rate or [local] optimizer. Updates are dense. They are weighted by sample count if the
+    problem has the key `weights` and each device keeps its own subset.
+    """
+
+    def defaults(self, given: Given) -> Table:
+        # A local optimizer sends the model difference; plain steps divide it by their rate.
+        rate = 1.0 if given.local.optimizer else given.local.learning_rate
+        keeps_subsets = given.tables.get("coding", {}).items() <= _FIXED_SUBSETS.items()
+        is_weighted = keeps_subsets and isinstance(given.problem, SampleData)
+        return {
+            "devices": _DEADLINE,
+            "problem": {"weights": "samples"} if is_weighted else {},
+            "aggregator": {"kind": "mean"},
+            "step": _sgd_step(given, {"learning_rate": rate} if rate else {}),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class DiLoCo:
+    """DiLoCo: dense model differences, and Nesterov momentum on the server.
+
+    Douillard et al., arXiv 2311.08105. Requires [local] optimizer.
+
+    Args:
+        bits: Bits per value. Below 16, the quantization error stays in the device's own model.
+        downlink_bits: Bits per value on the downlink; 32 sends the exact model (default: `bits`,
+            and at least 8 if the server uses momentum).
+    """
+
+    bits: Bits = 32
+    downlink_bits: Bits | None = None
+
+    def defaults(self, given: Given) -> Table:
+        step: Table = {"learning_rate": 0.7, "momentum": 0.9}
+        if given.tables.get("step", {}).get("momentum") != 0:
+            step["nesterov"] = True
+        estimator: Table = {"kind": "diloco"}
+        compressor: Table = {"kind": "identity", "dtype": _dtype(self.bits)}
+        if self.bits < 16:
+            estimator = {"kind": "own-model"}
+            compressor = {"kind": "chunk-quantization", "bits": self.bits}
+        method = {"estimator": estimator, "compressor": compressor, "step": step}
+        return _with_common_defaults(self, given, method)
+
+
+@dataclass(frozen=True, slots=True)
+class SparseLoCo:
+    """SparseLoCo: quantized top-k updates with error feedback, for trusted or audited devices.
+
+    Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike the paper, the server clips
+    the updates and averages each coordinate over the devices that sent it.
+
+    Args:
+        bits_per_parameter: The size of an update per model parameter, including indices and scales.
+        bits: Bits per value.
+        decay: The fraction of the compression error that is carried over to the next round.
+        chunk: The number of coordinates from which top-k selects at a time.
+        downlink_bits: As for diloco.
+    """
+
+    bits_per_parameter: float = 0.156
+    bits: Bits = 2
+    decay: float = 0.95
+    chunk: int = 4096
+    downlink_bits: Bits | None = None
+
+    def defaults(self, given: Given) -> Table:
+        stages = _sparse_stages(self, {"kind": "top-k", "chunk": self.chunk}, {"chunk": 64})
+        least = ceil(1 / stages[0]["keep"])
+        hint = f"a smaller chunk keeps no value at {self.bits_per_parameter} bits per parameter"
+        require(self.chunk >= least, "chunk", self.chunk, f"must be at least {least}", hint)
+        clipping = {"kind": "clipping", "limit": "median"}
+        method = {
+            "estimator": {"kind": "sparse-loco", "error": self.decay},
+            "compressor": stages,
+            "aggregator": {"kind": "mean-of-senders", "before": [clipping]},
+            "step": {"learning_rate": 0.3},
+        }
+        return _with_common_defaults(self, given, method)
+
+
+@dataclass(frozen=True, slots=True)
+class RobustLowBandwidth:
+    """Quantized round-robin sparsification with a robust aggregator, for untrusted devices.
+
+    Requires [local] optimizer. All devices send the same coordinates in a round, so the aggregator
+    can compare them. Set [devices] tolerate to the number of Byzantine devices to withstand.
+
+    Args:
+        bits_per_parameter: The size of an update per model parameter, including scales.
+        bits: Bits per value.
+        decay: The fraction of the unsent change that is carried over to the next round (default:
+            (1 − keep)³, where keep is the fraction of coordinates sent per round).
+        downlink_bits: As for diloco.
+    """
+
+    bits_per_parameter: float = 0.156
+    bits: Bits = 2
+    decay: float | None = None
+    downlink_bits: Bits | None = None
+
+    def defaults(self, given: Given) -> Table:
+        stages = _sparse_stages(self, {"kind": "round-robin"}, {})
+        keep = stages[0]["keep"]
+        decay = (1 - keep) ** 3 if self.decay is None else self.decay
+        method = {
+            "estimator": {"kind": "own-model", "error": decay},
+            "compressor": stages,
+            # Only about keep / (1 − decay) of a steady change is sent; the rate compensates.
+            "step": {"learning_rate": max(1.0, round((1 - decay) / keep, 1))},
+        }
+        return _with_common_defaults(self, given, method)
+
+
+PRESETS: Registry[Preset] = Registry(
+    "presets",
+    Preset,
+    {
+        "fedavg": FedAvg,
+        "diloco": DiLoCo,
+        "sparseloco": SparseLoCo,
+        "robust-low-bandwidth": RobustLowBandwidth,
+    },
+)
+
+
+def fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
+    """Add defaults to nested tables; returns the new tables and the dotted keys that were added.
+
+    If the user has chosen a `kind`, the default kind and its parameters are not added.
+    """
+    tables, added = dict(given), list[str]()
+    for key, default in defaults.items():
+        own = given.get(key, {})
+        if isinstance(default, dict) and isinstance(own, Mapping):
+            if default and not ("kind" in own and "kind" in default):
+                tables[key], inner = fill_in(own, default)
+                added += [f"{key}.{each}" for each in inner]
+        elif key == "compressor" and isinstance(own, Mapping) and "kind" not in own:
+            tables[key] = [{**default[0], **own}, *default[1:]]  # own keys go to the sparsifier
+            added.append(key)
+        elif key not in given:
+            tables[key] = default
+            added.append(key)
+    return tables, added
+
+
+def _with_common_defaults(
+    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, given: Given, method: Table
+) -> Table:
+    """Add the defaults that all presets with a local optimizer share."""
+    if given.local.optimizer is None:
+        raise ConfigError(
+            'requires a local optimizer; set local.optimizer = { kind = "adamw", '
+            "learning_rate = 2e-4 }",
+            code="missing",
+        )
+    aggregator: Table = {"kind": "mean"}
+    if given.devices.tolerate or given.devices.tolerated:
+        aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+    step = _sgd_step(given, method["step"])
+    has_momentum = not step or (step | given.tables.get("step", {})).get("momentum")
+    bits = preset.downlink_bits or max(preset.bits, 8 if has_momentum else 1)
+    own = given.tables.get("downlink", {})
+    downlink: Table = {"delta": True} if bits == 32 and "keep" not in own else {"bits": bits}
+    return {
+        "devices": _DEADLINE,
+        "sampling": {"batch_size": 8},
+        "local": {"optimizer": {"clip": 1.0}},
+        "estimator": method["estimator"],
+        "compressor": method["compressor"],
+        "aggregator": method.get("aggregator", aggregator),
+        "step": step,
+        "downlink": {} if own.keys() & {"bits", "dtype", "delta"} else downlink,
+    }
+
+
+def _sgd_step(given: Given, step: Table) -> Table:
+    """The defaults of [step], unless the user has chosen a different server optimizer."""
+    return step if given.tables.get("step", {}).get("kind", "sgd") == "sgd" else {}
+
+
+def _sparse_stages(
+    preset: SparseLoCo | RobustLowBandwidth, sparsifier: Table, quantizer: Table
+) -> list[Table]:
+    """The stages of a compressor that sends `bits_per_parameter`."""
+    size, bits, decay = preset.bits_per_parameter, preset.bits, preset.decay or 0
+    requirement = f"must be positive and at most bits ({bits})"
+    require(0 < size <= bits, "bits_per_parameter", size, requirement)
+    require(0 <= decay <= 1, "decay", decay, "must be between 0 and 1")
+    stages = [sparsifier | {"keep": 1.0, "dtype": _dtype(bits)}]
+    if bits < 16:
+        stages.append({"kind": "chunk-quantization", "bits": bits, **quantizer})
+    stages[0]["keep"] = keep_for_bits(size, chain_compressors([*map(COMPRESSORS.read, stages)]))
+    return stages
+
+
+def _dtype(bits: int) -> str:
+    return "bfloat16" if bits == 16 else "float32"
