@@ -231,7 +231,7 @@ def _unlike_error(code: DracoCyclic, n: int, name: str, seed: int) -> float | No
 
     received = trial.received(ATTACKS.get(name, attack), byzantine, rng, ALL[:n])
     received.vectors[:] *= 1 + 1e-7 * rng.normal(size=received.vectors.shape)
-    mean = code.decode(replace(received, rounding=6e-5, state={"unlike": np.array(True)})).mean
+    mean = code.decode(replace(received, rounding=6e-5, state={"inexact": np.array(True)})).mean
     return None if mean is None else relative_error(mean, trial.mean)
 
 

@@ -1,15 +1,24 @@
-"""Compressed, coded, Byzantine-robust distributed training.
+"""Byzantine-robust, communication-efficient distributed training.
 
     result = comlad.run("digits.toml", {"step.learning_rate": 0.1})
     comparison = comlad.study("compare.toml")
     byzantine = comlad.attack(honest, "alie", f=4)
     update = comlad.aggregate([*honest, *byzantine], "krum", f=4)
 
-The packages below this one are pure functions of configuration, state and messages: no socket,
-clock, thread or global randomness. `comlad.experiment` reads what is to be run, `comlad.engine`
-runs a round of it, `comlad.wire` turns its values into bytes and distrusts the bytes of others. The
-parts of an experiment are in `problems`, `coding`, `estimators`, `compression`, `attacks`,
-`aggregation` and `steps`.
+The main packages are:
+
+    experiment      reads and validates an experiment file
+    method          the stages of a round, built once from the experiment
+    engine          one round on the server and on a device, without I/O
+    session         a sequence of rounds, and the single-process simulation
+    wire            encodes messages, and validates the messages of peers
+    runs            round records and summaries
+    audit, privacy  recomputation of sampled updates; differential privacy
+    config          TOML parsing, validation and plug-in registries
+    process         process-wide resources, such as memory and threads
+
+The components that an experiment selects are in `problems`, `coding`, `estimators`, `compression`,
+`attacks`, `aggregation` and `steps`.
 """
 
 from importlib import import_module
@@ -28,8 +37,8 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-# Imported when first used, so that a device loads none of them. `comlad_lab` is the one
-# exception to the layers.
+# Imported lazily, so that a device loads none of them. This is the only upward import of
+# comlad_lab.
 _SOURCES = {
     "aggregate": "comlad.aggregation",
     "attack": "comlad.attacks",

@@ -1,8 +1,7 @@
-"""Keyed random generators: every draw is a function of the seed, its purpose and the round.
+"""Keyed random generators: every draw is a function of the seed, the purpose and the round.
 
-No generator is kept between calls, so that the order in which devices reply, restart or are
-simulated does not change any draw. The numbers of streams and purposes never change, because the
-same seed must always give the same run.
+No generator is kept between calls, so draws do not depend on the order in which devices reply,
+restart or are simulated. Never renumber a stream or purpose: a seed must always give the same run.
 """
 
 from enum import IntEnum
@@ -27,7 +26,7 @@ __all__ = [
 
 
 class Stream(IntEnum):
-    """What the server draws, from the run's seed."""
+    """The server's random streams, which are derived from the run's seed."""
 
     DATA = 0
     BYZANTINE = 1
@@ -37,22 +36,22 @@ class Stream(IntEnum):
     DECODING = 5
     INITIAL = 6  # x_0
     EVALUATION = 7  # the samples on which the model is evaluated
-    PARTICIPANTS = 8  # the devices that take part in a round
-    COPIES = 9  # the samples of honest devices that Byzantine ones get as well
-    AUDIT = 10  # the replies that are audited, in one process only
-    LAST_BITS = 11  # the changes of the model with which an audit measures rounding
-    ROUND_ROBIN = 12  # the first coordinates of a mask in turns
-    DOWNLINK = 13  # the rounding of the model's change to 16 bits
+    PARTICIPANTS = 8  # the devices that participate in a round
+    COPIES = 9  # the honest samples that Byzantine devices also receive
+    AUDIT = 10  # the replies to audit, in single-process runs only
+    LAST_BITS = 11  # the model perturbations with which an audit measures rounding errors
+    ROUND_ROBIN = 12  # the first coordinates of a round-robin mask
+    DOWNLINK = 13  # the stochastic rounding of the model update
 
 
 class Purpose(IntEnum):
-    """What a device draws, from its own key."""
+    """A device's random streams, which are derived from its own key."""
 
     COMPRESSION = 0
     ATTACK = 1
     SAMPLING = 2
-    GUESS = 3  # a permutation, by a Byzantine device that is sent only its own subsets
-    HELD_OUT = 4  # the samples of its own that it holds out
+    GUESS = 3  # the permutation that an attacker guesses if it receives only its own subsets
+    HELD_OUT = 4  # the local samples that are held out for evaluation
     PRIVACY = 5  # the noise of [privacy], in simulated runs only
 
 
@@ -62,21 +61,18 @@ def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:
 
 
 def run_key(seed: int, stream: Stream, round: int = 0) -> bytes:
-    """The 16 bytes with which `keyed_generator` draws what `run_generator` does."""
+    """The 16-byte key for which `keyed_generator` matches `run_generator`."""
     words = SeedSequence(seed, spawn_key=(stream, round)).generate_state(2, np.uint64)
     return words.astype("<u8").tobytes()
 
 
 def keyed_generator(key: bytes) -> Generator:
-    """The generator of Philox4x64-10 with a key of 16 bytes."""
+    """A Philox4x64-10 generator with a 16-byte key."""
     return Generator(Philox(_key(key)))  # type: ignore[arg-type]  # numpy's stubs
 
 
 def device_key(seed: int, device: int) -> bytes:
-    """The 16 secret bytes that a device draws from; the server sends each device its own.
-
-    With the seed a device would know the draws of all others, too.
-    """
+    """A device's secret 16-byte key. The seed itself would reveal every other device's draws."""
     return run_key(seed, Stream.DEVICE, device)
 
 
@@ -87,10 +83,7 @@ def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
 
 
 def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
-    """Let a generator from `device_generator` draw what another call would; returns it.
-
-    This takes a third of the time of creating a generator.
-    """
+    """Reset a `device_generator` to these arguments, three times faster than creating one."""
     generator.bit_generator.state = {
         "bit_generator": "Philox",
         "state": {"counter": (0, 0, purpose, round), "key": _key(key).numbers},
@@ -108,7 +101,7 @@ def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:
 
 
 class _Key(ISeedSequence):
-    """A Philox key. `Philox(key=…)` would first read entropy from the system and not use it."""
+    """A Philox key. `Philox(key=…)` would needlessly read entropy from the operating system."""
 
     def __init__(self, words: NDArray[np.uint64]) -> None:
         self.words, self.numbers = words, tuple(words.tolist())

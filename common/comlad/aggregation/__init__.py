@@ -1,4 +1,4 @@
-"""Robust aggregation rules, and pre-aggregations to apply before them."""
+"""Robust aggregators, and the pre-aggregators that transform the vectors before them."""
 
 from comlad.aggregation._aggregate import aggregate
 from comlad.aggregation._aggregation import Aggregation

@@ -1,4 +1,4 @@
-"""A rule with its pre-aggregations."""
+"""An aggregator together with its pre-aggregators."""
 
 import math
 from collections.abc import Mapping
@@ -39,18 +39,18 @@ from comlad.aggregation._trimmed_mean import TrimmedMean
 from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
 
-# The parts that can read `Rows`. Those of plug-ins, also subclasses, expect an array.
-_BLOCK_RULES = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
+# The components that can read `Rows`. Plug-ins, including subclasses of these, expect an array.
+_BLOCK_AGGREGATORS = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
 _BLOCK_TRANSFORMS = {NearestNeighborMixing, Clipping, AdaptiveRobustClipping, Bucketing}
 
 
 @dataclass(frozen=True, slots=True)
 class Aggregation:
-    """A rule after any number of pre-aggregations, which are applied in their order."""
+    """An aggregator (`rule`) and the pre-aggregators that run `before` it, in order."""
 
     rule: Aggregator
     before: tuple[PreAggregator, ...] = ()
-    # By n and f, which are the same in nearly all rounds.
+    # Cached by n and f, which rarely change between rounds.
     _plans: "dict[tuple[int, int], _Plan]" = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -78,25 +78,21 @@ class Aggregation:
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Aggregation":
-        """Read the [aggregator] table of an experiment.
-
-        Raises:
-            ConfigError: A kind or parameter is unknown or invalid.
-        """
-        # Not at the top: the package, which has the registries, imports this module.
+        """Read the [aggregator] table of an experiment."""
+        # Imported here because the package, which holds the registries, imports this module.
         from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 
-        rule = {"kind": "mean", **table}
-        before = rule.pop("before", [])
-        right = 'must be a list of tables, such as [{ kind = "nnm" }]'
+        settings = {"kind": "mean", **table}
+        before = settings.pop("before", [])
         if not (isinstance(before, list) and all(isinstance(each, Mapping) for each in before)):
-            raise invalid("before", before, right)
+            example = 'for example, before = [{ kind = "nnm" }]'
+            raise invalid("before", before, "must be a list of tables", example, code="wrong-type")
         with error_context("before"):
             preaggregators = tuple(PREAGGREGATORS.read(each) for each in before)
-        return cls(AGGREGATORS.read(rule, ["before"]), preaggregators)
+        return cls(AGGREGATORS.read(settings, ["before"]), preaggregators)
 
     def to_table(self) -> dict[str, Any]:
-        """The table that `from_table` reads back, with the defaults written out."""
+        """The table that `from_table` reads, including default values."""
         from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 
         before = [PREAGGREGATORS.write(each) for each in self.before]
@@ -121,7 +117,7 @@ class Aggregation:
 
     def shortfall_of(self, vectors: NDArray[np.floating], context: Context) -> str | None:
         """The `shortfall` of the finite rows of a matrix, including a missing trusted device."""
-        vectors, context = _without_infinite(vectors, context)
+        vectors, context = _drop_non_finite(vectors, context)
         trusted = getattr(self.rule, "trusted", None)
         if trusted is not None and context.devices is not None and trusted not in context.devices:
             return f"there is no vector from the trusted device {trusted}"
@@ -181,68 +177,66 @@ class Aggregation:
 
     @property
     def uses_previous(self) -> bool:
-        """Whether the rule or a pre-aggregation uses the previous aggregate."""
-        # Called in every round, for which isinstance with a protocol takes too long.
-        return any(getattr(part, "uses_previous", False) for part in (self.rule, *self.before))
+        """True if any component uses the previous aggregate."""
+        # This runs in every round, and isinstance with a protocol is slow.
+        return any(
+            getattr(component, "uses_previous", False) for component in (self.rule, *self.before)
+        )
 
     def kappa(self, n: int, f: int) -> float:
-        """κ of the rule with its pre-aggregations; infinite if none is proven."""
+        """The robustness coefficient κ of the whole chain; infinite if none is proven."""
         steps = []
-        for part in self.before:
-            steps.append((part, n, f))
-            n, f = part.output_counts(n, f)
+        for component in self.before:
+            steps.append((component, n, f))
+            n, f = component.output_counts(n, f)
         kappa = self.rule.kappa(n, f) if isinstance(self.rule, RobustAggregator) else math.inf
-        for part, n_before, f_before in reversed(steps):
-            if not isinstance(part, RobustPreAggregator):
+        for component, n_before, f_before in reversed(steps):
+            if not isinstance(component, RobustPreAggregator):
                 return math.inf
-            kappa = part.kappa_before(kappa, n_before, f_before)
+            kappa = component.kappa_before(kappa, n_before, f_before)
         return kappa
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        """The aggregate; vectors that are not finite are left out, and f is lowered by each.
+        """Aggregate the vectors. Each non-finite vector is dropped and lowers f.
 
         Raises:
-            ConfigError: A part does not work for the remaining vectors.
+            ConfigError: The remaining vectors are too few, or most of their norms overflow.
         """
-        vectors, context = _without_infinite(vectors, context)
+        vectors, context = _drop_non_finite(vectors, context)
         if context.weights is not None:
             context = self._checked_weights(context, vectors)
         if context.weights is not None:
-            for part in self.before:
-                vectors = part(vectors, context)
-            return self._apply_rule(vectors, context)
+            for component in self.before:
+                vectors = component(vectors, context)
+            return self._apply_aggregator(vectors, context)
         n, f = len(vectors), context.f
         plan = self._plans.get((n, f))
         if plan is None:
             plan = self._plans[n, f] = _Plan.of(self, n, f)
-        for part, n, f in plan.first:
-            vectors, context = part(vectors, context), context.after(len(vectors), n, f)
+        for component, n, f in plan.first:
+            vectors, context = component(vectors, context), context.after(len(vectors), n, f)
             assert len(vectors) == n
         if plan.column_rule is None:
-            return self._apply_rule(vectors, context)
+            return self._apply_aggregator(vectors, context)
         if plan.last is None:
             return by_columns(plan.column_rule, vectors)
-        # Without a matrix of all transformed vectors.
+        # Fuse the last two components, so that the transformed matrix is never materialized.
         rule, transform = plan.column_rule, plan.last.column_transform(vectors, context)
         return by_columns(lambda block: rule(transform(block), True), vectors, plan.rows)
 
     @property
     def reads_rows(self) -> bool:
-        """True if `by_blocks` can be used: a coordinate-wise rule after at most one other part."""
-        has_transform = all(type(part) in _BLOCK_TRANSFORMS for part in self.before)
-        return type(self.rule) in _BLOCK_RULES and len(self.before) <= 1 and has_transform
+        """True for a coordinate-wise aggregator after at most one pre-aggregator."""
+        has_transform = all(type(component) in _BLOCK_TRANSFORMS for component in self.before)
+        return type(self.rule) in _BLOCK_AGGREGATORS and len(self.before) <= 1 and has_transform
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
-        """Aggregate a block of columns at a time into `out`, shape (Q,), which is returned.
-
-        Raises:
-            ConfigError: A part does not work for so many vectors.
-        """
+        """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
         if context.weights is not None:
             context = self._checked_weights(context, rows)
         plan = _Plan.of(self, len(rows), context.f) if context.weights is None else None
-        parts = cast("tuple[ColumnwisePreAggregator, ...]", self.before)
-        transform = parts[0].column_transform(rows, context) if parts else np.asarray
+        components = cast("tuple[ColumnwisePreAggregator, ...]", self.before)
+        transform = components[0].column_transform(rows, context) if components else np.asarray
         if plan is None or (rule := plan.column_rule) is None:
             return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
         if isinstance(transform, Mixing) and isinstance(rule, SortedColumns):
@@ -264,22 +258,24 @@ class Aggregation:
         # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
         return context if plain is context or self.shortfall(len(vectors), plain.f) else plain
 
-    def _apply_rule(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def _apply_aggregator(
+        self, vectors: NDArray[np.floating], context: Context
+    ) -> NDArray[np.float64]:
         aggregate = self.rule(vectors, context)
         if np.shape(aggregate) != (shape := vectors.shape[1:]):
-            raise ValueError(f"{self.rule} returned shape {np.shape(aggregate)}: must be {shape}")
+            raise ValueError(f"{self.rule} returned shape {np.shape(aggregate)}, expected {shape}")
         return np.asarray(aggregate, np.float64)
 
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The steps of an aggregation of n vectors, f of them Byzantine.
+    """The steps that aggregate n vectors, f of them Byzantine.
 
     Args:
-        first: The pre-aggregations that are applied to whole vectors, each with n and f after it.
-        last: The one that is applied to a block of columns at a time, before `column_rule`.
-        column_rule: The rule, if it can be applied to a block of columns.
-        rows: The number of vectors that the rule is given.
+        first: The pre-aggregators that run on whole vectors, each with its output n and f.
+        last: The pre-aggregator that runs block by block, just before `column_rule`.
+        column_rule: The aggregator, if it can run block by block.
+        rows: The number of vectors that the aggregator receives.
     """
 
     first: tuple[tuple[PreAggregator, int, int], ...]
@@ -289,16 +285,11 @@ class _Plan:
 
     @classmethod
     def of(cls, aggregation: Aggregation, n: int, f: int) -> "_Plan":
-        """Check all parts and plan their application.
-
-        Raises:
-            ConfigError: A part does not work for these n and f.
-        """
         aggregation.check(n, f)
         first, last, column_rule = [], None, None
-        for part in aggregation.before:
-            n, f = part.output_counts(n, f)
-            first.append((part, n, f))
+        for component in aggregation.before:
+            n, f = component.output_counts(n, f)
+            first.append((component, n, f))
         if has_shortcut(type(aggregation.rule), "__call__", "column_rule"):
             column_rule = cast("CoordinatewiseAggregator", aggregation.rule).column_rule(n, f)
             if first and has_shortcut(type(first[-1][0]), "__call__", "column_transform"):
@@ -306,7 +297,7 @@ class _Plan:
         return cls(tuple(first), last, column_rule, n)
 
 
-def _without_infinite(
+def _drop_non_finite(
     vectors: NDArray[np.floating], context: Context
 ) -> tuple[NDArray[np.floating], Context]:
     # A sum of squares is finite only if all values are.
@@ -324,8 +315,8 @@ def _without_infinite(
 
 
 def finite_rows(vectors: NDArray[np.floating]) -> NDArray[np.bool_]:
-    """Whether all values of each row are finite."""
-    # A row with a finite sum is finite. That settles most, in one pass and without a copy.
+    """Mark the rows whose values are all finite."""
+    # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
     with np.errstate(over="ignore", invalid="ignore"):
         sums = sum_over_blocks(lambda columns: vectors[:, columns].sum(axis=1), vectors, BLOCK)
         finite: NDArray[np.bool_] = np.isfinite(sums)

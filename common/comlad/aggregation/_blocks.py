@@ -1,7 +1,7 @@
-"""Computation on one block of columns of a matrix at a time, for large matrices in several threads.
+"""Process a matrix one block of columns at a time, using several threads if it is large.
 
-A block stays in the cache, and its float64 copy is small beside a float32 matrix. The blocks do
-not depend on the number of threads, so that the results are the same bit for bit.
+A block fits in the cache, and its float64 copy is small compared with a float32 matrix. The blocks
+do not depend on the number of threads, so the results are bitwise reproducible.
 """
 
 import math
@@ -19,16 +19,16 @@ from comlad.aggregation._rows import Matrix, Rows
 from comlad.process.cores import available_cores
 from comlad.process.threads import lasting_pool
 
-# Numbers in a block, and columns in one of few rows.
+# The number of values in a block, and the width of a block with at most `_FEW` rows.
 BLOCK, WIDE = 2**17, 2**13
 _FEW = 24
-# Blocks of `Rows` are wider: threads wait for each other between short calls of numpy.
+# Blocks of `Rows` are wider, because threads contend for the GIL between short numpy calls.
 _WIDER = 4
-# Threads are used from this many numbers on.
+# The smallest matrix size for which threads are used.
 _LARGE = 2**22
-# The most blocks that a thread is given at a time: each handover wakes the calling thread.
+# The maximum number of blocks per task. Each finished task wakes the calling thread.
 _BATCH = 32
-# Blocks start at multiples of this, so that BLAS computes each column as for the whole matrix.
+# Blocks start at multiples of this, so that BLAS rounds each column as in the whole matrix.
 _ALIGNED = 64
 
 _Result = TypeVar("_Result")
@@ -40,17 +40,13 @@ def by_columns(
     rows: int | None = None,
     out: NDArray[Any] | None = None,
 ) -> NDArray[Any]:
-    """Apply a function that computes each column of its result from that column of the vectors.
+    """Apply a column-wise function to a matrix, and return shape (Q,) or (n', Q).
 
     Args:
-        function: Returns shape (w,) or (n', w) for a block of shape (n, w).
+        function: Maps a block of shape (n, w) to shape (w,) or (n', w).
         vectors: Shape (n, Q).
-        rows: n' if the function computes a matrix of shape (n', w) and applies a coordinate-wise
-            rule to it, which then does not divide the block further.
-        out: For the result, which is rounded to its type.
-
-    Returns:
-        Shape (Q,) or (n', Q).
+        rows: The height of the function's intermediate matrix, which sets the block width.
+        out: An array for the result, which is rounded to its dtype.
     """
     n, dimension = rows or len(vectors), vectors.shape[1]
     width = WIDE if n <= _FEW else max(BLOCK // n // _ALIGNED * _ALIGNED, 1)
@@ -58,10 +54,10 @@ def by_columns(
         width = min(max(_WIDER * width, 2 * BLOCK // n // _ALIGNED * _ALIGNED), dimension)
     elif dimension < 2 * width and out is None:
         return function(vectors)
-    # The last block has the remaining columns too: numpy adds up a single column in another order.
+    # The last block takes the remainder, because numpy sums a single column in a different order.
     starts = range(0, max(dimension - width, 0) + 1, width)
     blocks = [slice(start, end) for start, end in pairwise([*starts, dimension])]
-    if out is None:  # the first block shows the shape and the type
+    if out is None:  # the first block determines the shape and the dtype
         part = function(vectors[:, (first := blocks.pop(0))])
         out = np.empty((*part.shape[:-1], dimension), part.dtype)
         out[..., first] = part
@@ -77,7 +73,7 @@ def by_columns(
 def sum_over_blocks(
     function: Callable[[slice], NDArray[np.float64]], vectors: Matrix, width: int
 ) -> NDArray[np.float64]:
-    """Add up the results of a function for each `width` columns, in their order."""
+    """Sum the results of a function over blocks of `width` columns, from left to right."""
     if vectors.shape[1] <= width:
         return function(slice(width))
     blocks = [slice(start, start + width) for start in range(0, vectors.shape[1], width)]
@@ -85,27 +81,31 @@ def sum_over_blocks(
 
 
 def weighted_sum(
-    weights: NDArray[np.float64], vectors: NDArray[np.floating]
+    weights: NDArray[np.float64],
+    vectors: NDArray[np.floating],
+    rows: NDArray[np.intp] | None = None,
 ) -> NDArray[np.float64]:
-    """Σ w_i x_i in float64, shape (Q,)."""
+    """Σ w_i x_i in float64, shape (Q,). If `rows` is given, the other rows have weight 0."""
+    if rows is not None:
+        weights = np.bincount(rows, weights, len(vectors)).astype(np.float64, copy=False)
     return by_columns(lambda block: weights @ block.astype(np.float64, copy=False), vectors)
 
 
 def _map(
     function: Callable[[slice], _Result], blocks: list[slice], vectors: Matrix
 ) -> Iterator[_Result]:
-    """The results in the order of the blocks of a matrix."""
+    """Apply a function to the blocks of a matrix, and yield the results in order."""
     workers = min(available_cores(), len(blocks)) if vectors.size >= _LARGE else 1
     if workers <= 1:
         yield from map(function, blocks)
         return
-    errors = np.geterr()  # which another thread does not inherit
+    errors = np.geterr()  # worker threads do not inherit these settings
 
     def work(batch: list[slice]) -> list[_Result]:
         with np.errstate(**errors):
             return [*map(function, batch)]
 
-    # With many rows, results of n × n numbers would pile up.
+    # With many rows, batching would keep too many n × n results in memory.
     length = min(math.ceil(len(blocks) / workers), _BATCH) if len(vectors) <= _FEW else 1
     batches = [blocks[start : start + length] for start in range(0, len(blocks), length)]
     for results in _pool(workers)().map(work, batches):
@@ -114,5 +114,5 @@ def _map(
 
 @cache
 def _pool(workers: int) -> Callable[[], ThreadPoolExecutor]:
-    """Threads that stay for later rounds: to start them takes as long as a tenth of the work."""
+    """A pool that is reused across rounds, because starting threads adds 10% to the work."""
     return lasting_pool(workers, "aggregation")

@@ -17,11 +17,11 @@ from comlad.config import require
 
 @dataclass(frozen=True, slots=True)
 class Bucketing:
-    """Replace random groups of s vectors by their means (Karimireddy et al., ICLR 2022).
+    """Replace random groups of s vectors with their means (Karimireddy et al., ICLR 2022).
 
     "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", Algorithm 1. The last
-    bucket may have fewer than s vectors. Up to f of the ⌈n/s⌉ buckets contain a Byzantine
-    vector, and those must be fewer than half, so that s is at most about n/(2f).
+    bucket may have fewer than s vectors. Up to f of the ⌈n/s⌉ buckets contain a Byzantine vector.
+    Honest buckets must be the majority, which limits s to about n/(2f).
 
     Args:
         size: s, the number of vectors in a bucket.
@@ -51,7 +51,7 @@ class Bucketing:
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         n = checked_count(self, vectors, context)
         if self.size == 1:
-            return np.copy  # in their order, so that each still belongs to its device
+            return np.copy  # keep the order, so that each row still belongs to its device
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
 

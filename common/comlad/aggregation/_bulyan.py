@@ -18,13 +18,13 @@ from comlad.aggregation._protocol import Context, checked_count, unmet
 class Bulyan:
     """Select n − 2f vectors by Krum and average them around their median (El Mhamdi et al., 2018).
 
-    "The Hidden Vulnerability of Distributed Learning in Byzantium", ICML 2018. Krum selects one
-    of the remaining vectors, θ = n − 2f times. Then in every coordinate the θ − 2f selected
-    values nearest to their median are averaged. With r vectors remaining, a score has the
-    r − f − 2 nearest others, at least one. Ties of scores are broken at random; of two values
-    equally near to the median the lesser is taken first.
+    "The Hidden Vulnerability of Distributed Learning in Byzantium", ICML 2018. Krum selects one of
+    the remaining vectors, θ = n − 2f times. Then, in every coordinate, the θ − 2f selected values
+    nearest to their median are averaged. With r vectors remaining, a score uses r − f − 2
+    neighbors, but at least one. Ties between scores are broken at random; ties between values go to
+    the smaller value.
 
-    Needs n ≥ 4f + 3.
+    Requires n ≥ 4f + 3.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -33,11 +33,11 @@ class Bulyan:
     def kappa(self, n: int, f: int) -> float:
         """(√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
 
-        m is κ of the median of n − 2f vectors, 4(1 + f/(n − 4f))². The proof does not depend on
-        how they are selected: n − 3f of them, T, are honest, with variance V_T and mean x̄_T.
-        Their median c has ‖c − x̄_T‖² ≤ m V_T. The averaged values are, in squares, no farther
-        from c than those of T on average, so the aggregate is within √((1 + m)V_T) of c. T is a
-        part of the n − f honest vectors, whose variance is V, so V_T ≤ (n − f)/(n − 3f) · V and
+        m = 4(1 + f/(n − 4f))² is the κ of the median of n − 2f vectors. The proof holds for any
+        selection. It contains a set T of n − 3f honest vectors, with variance V_T and mean x̄_T,
+        so its median c satisfies ‖c − x̄_T‖² ≤ m V_T. The mean squared distance from c of the
+        averaged values is at most that of T, so the aggregate is within √((1 + m)V_T) of c. T is a
+        subset of the n − f honest vectors, whose variance is V, so V_T ≤ (n − f)/(n − 3f) · V and
         ‖x̄_T − x̄‖² ≤ 2f/(n − 3f) · V.
         """
         if f == 0:
@@ -53,12 +53,12 @@ class Bulyan:
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
         selected = np.sort(order[_select(distances, context.f)])
-        rule = SortedColumns(partial(mean_around_median, count=n - 4 * context.f))
-        return by_columns(lambda block: rule(block[selected], True), vectors, rows=len(selected))
+        mean = SortedColumns(partial(mean_around_median, count=n - 4 * context.f))
+        return by_columns(lambda block: mean(block[selected], True), vectors, rows=len(selected))
 
 
 def _select(distances: NDArray[np.float64], f: int) -> list[int]:
-    """The n − 2f rows that Krum selects one after the other."""
+    """Select n − 2f rows by repeatedly applying Krum."""
     n = len(distances)
     remaining = np.arange(n)
     selected = []

@@ -17,21 +17,21 @@ from comlad.config import require
 class CenteredClipping(NeedsHonestMajority):
     """The mean of vectors clipped around the previous aggregate (Karimireddy et al., ICML 2021).
 
-    Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization":
-    L times v ← v + (1/n) Σ (x_i − v) · min(1, τ / ‖x_i − v‖), where v starts at the previous
+    Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization". It repeats
+    v ← v + (1/n) Σ (x_i − v) · min(1, τ / ‖x_i − v‖) for L iterations. v starts at the previous
     aggregate, or at 0 in the first round.
 
-    The paper chooses τ in proportion to the standard deviation of the honest vectors, which is
-    unknown, and a fixed τ (100 in ByzFL) does not suit gradients of another size. By default τ
-    is the median of ‖x_i − v‖, computed again in each step. This default is not from a paper:
-    with n > 2f it is at most the largest honest distance, so that in one step the Byzantine
-    vectors move v by at most f/n of that distance.
+    The paper sets τ in proportion to the standard deviation of the honest vectors, which is
+    unknown, and a fixed τ (100 in ByzFL) suits only one gradient scale. Our default, which is not
+    from a paper, is the median of ‖x_i − v‖, recomputed in each iteration. It is at most the
+    largest honest distance, so Byzantine vectors move v by at most f/n of that distance per
+    iteration.
 
-    Needs n > 2f. It has no κ, as the result depends on the previous aggregate.
+    Requires n > 2f. It has no κ, because the result depends on the previous aggregate.
 
     Args:
-        radius: τ, above 0; default: the median distance.
-        iterations: L.
+        radius: τ, the clipping radius (default: the median distance).
+        iterations: L, the number of iterations.
     """
 
     radius: float | None = None
@@ -42,7 +42,7 @@ class CenteredClipping(NeedsHonestMajority):
 
     def __post_init__(self) -> None:
         if self.radius is not None:
-            require(self.radius > 0, "radius", self.radius, "must be above 0")
+            require(self.radius > 0, "radius", self.radius, "must be positive")
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:

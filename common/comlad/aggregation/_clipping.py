@@ -1,4 +1,4 @@
-"""Clipping of vectors to a norm: a fixed one, the median one, or that of ARC."""
+"""Norm clipping: to a fixed norm, to the median norm, or adaptively (ARC)."""
 
 import math
 from dataclasses import dataclass
@@ -23,16 +23,16 @@ from comlad.config import require
 
 @dataclass(frozen=True, slots=True)
 class Clipping:
-    """Clip vectors to the median norm, or a fixed one (Pascanu et al., ICML 2013, Algorithm 1).
+    """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
-    x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, as honest
-    vectors may be clipped too. With the median as limit and `mean` as the rule it needs no f:
-    fewer than half of the devices, with a share δ of the weight, add at most δ times an honest
-    norm to the aggregate.
+    x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest
+    vectors may be clipped too. Clipping to the median norm before `mean` does not depend on f: a
+    minority of the devices with a fraction δ of the weight adds at most δ times an honest norm to
+    the aggregate.
 
     Args:
-        limit: The largest norm that is not clipped, or "median": the median of the norms in each
-            round. Each device counts once in it, also with weights.
+        limit: The maximum norm, or "median" for the median norm of each round. Each device counts
+            once in that median, even with sample weights.
     """
 
     limit: float | Literal["median"]
@@ -40,11 +40,9 @@ class Clipping:
     uses_weights: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        right = 'must be above 0 and finite, or "median"'
-        is_valid = (
-            self.limit == "median" if isinstance(self.limit, str) else 0 < self.limit < math.inf
-        )
-        require(is_valid, "limit", self.limit, right)
+        is_valid = not isinstance(self.limit, str) and 0 < self.limit < math.inf
+        requirement = 'must be a positive number or "median"'
+        require(is_valid or self.limit == "median", "limit", self.limit, requirement)
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
@@ -57,16 +55,18 @@ class Clipping:
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         checked_count(self, vectors, context)
-        lengths = norms(vectors)
-        return _clip(lengths, float(np.median(lengths)) if self.limit == "median" else self.limit)
+        row_norms = norms(vectors)
+        return _clip(
+            row_norms, float(np.median(row_norms)) if self.limit == "median" else self.limit
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class AdaptiveRobustClipping(NeedsHonestMajority):
-    """Clip the k largest vectors to the norm of the next one (ARC, Allouah et al., ICLR 2025).
+    """Clip the k largest vectors to the next largest norm (ARC, Allouah et al., ICLR 2025).
 
-    k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive
-    Gradient Clipping for Robust Federated Learning" (arXiv 2405.14432). Needs n > 2f.
+    k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive Gradient
+    Clipping for Robust Federated Learning", arXiv 2405.14432. Requires n > 2f.
     """
 
     uses_weights: ClassVar[bool] = True
@@ -77,14 +77,14 @@ class AdaptiveRobustClipping(NeedsHonestMajority):
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
 
-        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, c ≤ k of which are
-        clipped, V' the same after clipping, with mean x̄', and D the sum of the squared
-        reductions of their norms. Clipping is a projection onto a ball: it increases no
-        distance, and reduces the squared distance between a clipped and an unclipped vector by
+        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and V' and x̄' their
+        variance and mean after clipping. Let c ≤ k of them be clipped, and let D be the sum of the
+        squared reductions of their norms. Clipping is a projection onto a ball. It never increases
+        a distance, and it reduces the squared distance between a clipped and an unclipped vector by
         at least the squared reduction of the norm. So V − V' ≥ (n − f − c)D/(n − f)², and by
-        Cauchy–Schwarz ‖x̄ − x̄'‖² ≤ cD/(n − f)² ≤ c/(n − f − c) · (V − V').
-        For any a > 0 the squared error is at most (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖², and
-        a = c/(κ(n − f − c)) makes that (κ + c/(n − f − c))V.
+        Cauchy–Schwarz ‖x̄ − x̄'‖² ≤ cD/(n − f)² ≤ c/(n − f − c) · (V − V'). For any a > 0, the
+        squared error is at most (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖². Choosing a = c/(κ(n − f − c))
+        gives (κ + c/(n − f − c))V.
         """
         clipped = _most_clipped(n, f)
         return kappa + clipped / (n - f - clipped)
@@ -93,20 +93,19 @@ class AdaptiveRobustClipping(NeedsHonestMajority):
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        n, lengths = checked_count(self, vectors, context), norms(vectors)
-        limit = order_statistic(lengths, context.weights, n - _most_clipped(n, context.f) - 1)
-        return _clip(lengths, float(limit))
+        n, row_norms = checked_count(self, vectors, context), norms(vectors)
+        limit = order_statistic(row_norms, context.weights, n - _most_clipped(n, context.f) - 1)
+        return _clip(row_norms, float(limit))
 
 
 def _most_clipped(n: int, f: int) -> int:
-    """k; fewer are clipped if several have the norm of the limit."""
-    # In whole numbers: a product of floats may be just below one.
+    """k, in integer arithmetic. Fewer vectors are clipped if several norms equal the limit."""
     return 2 * f * (n - f) // n
 
 
-def _clip(lengths: NDArray[np.float64], limit: float) -> ColumnTransform:
-    """Scale vectors longer than the limit down to it; those of infinite length to 0."""
-    factors = np.ones(len(lengths))
-    long = lengths > limit
-    factors[long] = limit / lengths[long]
+def _clip(row_norms: NDArray[np.float64], limit: float) -> ColumnTransform:
+    """Scale each vector whose norm exceeds the limit down to it; an infinite norm gives 0."""
+    factors = np.ones(len(row_norms))
+    large = row_norms > limit
+    factors[large] = limit / row_norms[large]
     return lambda block: block * factors[:, None].astype(block.dtype)

@@ -1,9 +1,8 @@
-"""Large cliques of a graph, found by small vertex covers of its complement.
+"""Find large cliques of a graph through small vertex covers of its complement.
 
-A conflict is an edge of the complement. A set of vertices is a clique if every conflict has a
-vertex outside of it: if the rest covers all conflicts. A small cover is found, or excluded, by
-branching: it contains a given vertex, or all those that conflict with it. A set of vertices is an
-integer with a bit for each.
+A conflict is an edge of the complement. A set of vertices is a clique exactly if the remaining
+vertices cover all conflicts. The search for a small cover branches: a cover contains either a given
+vertex or every vertex that conflicts with it. Sets of vertices are integer bitmasks.
 """
 
 import numpy as np
@@ -11,11 +10,7 @@ from numpy.typing import NDArray
 
 
 class Conflicts:
-    """The conflicts between n vertices.
-
-    Args:
-        matrix: Whether two vertices conflict, symmetric, shape (n, n); the diagonal is ignored.
-    """
+    """The conflicts between n vertices, from a symmetric n×n matrix; the diagonal is ignored."""
 
     def __init__(self, matrix: NDArray[np.bool_]) -> None:
         apart = matrix & ~np.eye(len(matrix), dtype=bool)
@@ -40,8 +35,8 @@ class Conflicts:
                 break
             if gone >> vertex & 1:
                 continue
-            # `left_out` leaves a clique that continues the chosen vertices. Another is needed
-            # only if that clique does not have this vertex.
+            # The complement of `left_out` is a clique that extends the chosen vertices. A new search is needed
+            # only if that clique lacks this vertex.
             if left_out >> vertex & 1:
                 others = gone | conflicts
                 rest = self._all & ~(chosen | 1 << vertex | others)
@@ -56,7 +51,7 @@ class Conflicts:
         return clique
 
     def _cover(self, among: int, budget: int) -> int | None:
-        """Such a set for the conflicts among the given vertices."""
+        """Like `cover`, but restricted to the vertices in `among`."""
         forced, among, busiest, degree, conflicts = self._reduce(among, budget)
         budget -= forced.bit_count()
         if budget < 0 or conflicts > budget * degree:
@@ -68,20 +63,20 @@ class Conflicts:
         cover = self._cover(among & ~vertex, budget - 1)
         if cover is not None:
             return forced | vertex | cover
-        if degree == 2:  # only cycles are left, in which any vertex can be the first
+        if degree == 2:  # only cycles remain, and all vertices of a cycle are equivalent
             return None
         cover = self._cover(among & ~(vertex | neighbors), budget - degree)
         return None if cover is None else forced | neighbors | cover
 
     def _reduce(self, among: int, budget: int) -> tuple[int, int, int, int, int]:
-        """The vertices of a cover that can be found without branching.
+        """Find the vertices of a cover that need no branching.
 
         A vertex with more conflicts than the budget is in every cover. If a vertex has a single
-        conflict, a smallest cover has the other vertex of it.
+        conflict, some smallest cover contains its neighbor.
 
         Returns:
-            Those vertices; the vertices that still have conflicts; the one with most conflicts;
-            the number of its conflicts; the number of all conflicts.
+            The forced vertices, the vertices that still have conflicts, the vertex with the most
+            conflicts, its degree, and the total number of conflicts.
         """
         forced = 0
         while True:

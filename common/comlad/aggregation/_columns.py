@@ -1,4 +1,4 @@
-"""Sorted columns, from which the coordinate-wise rules compute their aggregates."""
+"""Sort the columns of a matrix, for the coordinate-wise aggregators."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,26 +13,25 @@ from comlad.aggregation._blocks import WIDE
 from comlad.aggregation._copies import Weights, first_copies
 from comlad.aggregation._protocol import ColumnRule
 
-# Sorted columns: float64 of shape (n, w), or the rows of such a matrix, also in float32.
+# Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
 Columns = NDArray[np.float64] | list[NDArray[np.floating]]
 # The minimum or the maximum of two rows.
 _Step = tuple[np.ufunc, int, int]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
 _FEW, _FEW_FLOAT32 = 12, 24
-# With more distinct rows, the network for their copies is hardly shorter than the whole one.
+# With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
 MAX_DISTINCT = 6
 
 
 @dataclass(frozen=True, slots=True)
 class SortedColumns:
-    """A `ColumnRule` that computes a number from the sorted values of each column.
+    """A `ColumnRule` that reduces the sorted values of each column to one number.
 
     Args:
-        reduce: Returns the numbers of w sorted columns: shape (w,) from (n', w).
-        trim: The number of values at each end of a sorted column that `reduce` does not get.
-        copies: How many times each row of a block counts, for at most `MAX_DISTINCT` rows; None:
-            once.
+        reduce: Maps sorted columns of shape (n', w) to shape (w,).
+        trim: The number of values that are dropped at each end before `reduce`.
+        copies: The multiplicity of each of at most `MAX_DISTINCT` rows (default: 1).
     """
 
     reduce: Callable[[Columns], NDArray[np.float64]]
@@ -45,21 +44,21 @@ class SortedColumns:
         if self.copies is not None:
             return self.reduce(_sort_copies(block, self.copies, self.trim))
         few = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
-        # Not for few columns: the network makes two numpy calls for each pair of rows.
+        # The network is slow for narrow blocks, because each comparison takes two numpy calls.
         if len(block) > few or block.shape[1] < WIDE:
             return self.reduce(_sort(block, self.trim))
         return self.reduce(_sort_by_network(block if may_overwrite else block.copy(), self.trim))
 
 
 def trimmed_rule(trim: int, weights: Weights | None = None) -> ColumnRule:
-    """The coordinate-wise mean without `trim` values at each end, or without so much weight."""
+    """The coordinate-wise mean after dropping `trim` values, or that weight, at each end."""
     if weights is None:
         return SortedColumns(column_means, trim)
     return lambda block, may_overwrite=False: _trimmed_means(*_sort_weighted(block, weights), trim)
 
 
 def median_rule(n: int, weights: Weights | None = None) -> ColumnRule:
-    """The coordinate-wise median of n vectors, or of vectors whose weights add up to n."""
+    """The coordinate-wise median of n vectors, or of vectors with total weight n."""
     trim = (n - 1) // 2
     return SortedColumns(column_medians, trim) if weights is None else trimmed_rule(trim, weights)
 
@@ -67,10 +66,7 @@ def median_rule(n: int, weights: Weights | None = None) -> ColumnRule:
 def weighted_mean_around(
     block: NDArray[np.floating], weights: Weights, trim: int, count: int
 ) -> NDArray[np.float64]:
-    """The mean of the weight `count` that is nearest to the trimmed mean, for each column.
-
-    Of two equally near values the lesser is taken first.
-    """
+    """Average the `count` copies nearest to each column's trimmed mean; ties go to the smaller."""
     distances = np.abs(block - trimmed_rule(trim, weights)(block))
     shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
     means: NDArray[np.float64] = np.einsum("ji,ij->j", shares, block)
@@ -83,7 +79,7 @@ def column_means(columns: Columns) -> NDArray[np.float64]:
         total = columns[0].astype(np.float64)
         for row in columns[1:]:
             total += row
-    else:  # for short columns einsum adds several times as fast as mean
+    else:  # for short columns, einsum is several times faster than mean
         total = np.einsum("ij->j", columns)
     total /= len(columns)
     return total
@@ -104,13 +100,10 @@ def mean_around_median(columns: Columns, count: int) -> NDArray[np.float64]:
 def means_of_nearest(
     columns: Columns, centers: NDArray[np.float64], count: int
 ) -> NDArray[np.float64]:
-    """The mean of the `count` values nearest to its center, for each sorted column.
-
-    Of two equally near values the lesser is taken first.
-    """
+    """Average the `count` values nearest to each sorted column's center; ties go to the smaller."""
     columns = np.asarray(columns, np.float64)
-    # These values are consecutive. Of a value and the one `count` places above it at most
-    # one is among them, and it is the nearer one.
+    # The nearest values are consecutive. So of two values that are `count` places apart, only the
+    # nearer one can be included.
     spare = len(columns) - count
     lesser, greater = columns[:spare], columns[count:]
     less = centers - lesser <= greater - centers
@@ -120,7 +113,7 @@ def means_of_nearest(
         among[count:] &= ~less
         few: NDArray[np.float64] = np.einsum("ij->j", np.where(among, columns, 0))
         return few / count
-    # At least half of the values are taken: exactly one of each such pair, and all between.
+    # At least half of the values are included: one of each pair, and all unpaired values.
     nearer = np.where(less, lesser, greater)
     total: NDArray[np.float64] = np.einsum("ij->j", columns[spare:count])
     total += np.einsum("ij->j", nearer)
@@ -131,12 +124,12 @@ def means_of_nearest(
 def _trimmed_means(
     columns: NDArray[np.floating], weights: Weights, trim: int
 ) -> NDArray[np.float64]:
-    """The means of sorted columns without the weight `trim` at each end; overwrites the weights."""
+    """Average sorted columns without the weight `trim` at each end; overwrites `weights`."""
     count = int(weights[:, :1].sum()) - 2 * trim
     weights[0] -= trim
-    for below, row in pairwise(weights):  # several times as fast as cumsum along this axis
+    for below, row in pairwise(weights):  # several times faster than cumsum along this axis
         np.add(row, below, out=row)
-    kept = weights.clip(0, count, out=weights)  # up to and with each value
+    kept = weights.clip(0, count, out=weights)  # cumulative, including each value
     kept[1:] -= kept[:-1]
     means: NDArray[np.float64] = np.einsum("ij,ij->j", kept / count, columns)
     return means
@@ -145,9 +138,9 @@ def _trimmed_means(
 def _sort_weighted(
     block: NDArray[np.floating], weights: Weights
 ) -> tuple[NDArray[np.floating], Weights]:
-    """The block with sorted columns, and the weight of each value; both of shape (n, w)."""
-    # Faster than argsort: sort integers that are in the order of the values and have the row in
-    # their last bits. Only float64 values that differ in nothing but these bits may be swapped.
+    """Sort each column, and return the values and their weights, both of shape (n, w)."""
+    # Faster than argsort: sort integer keys that order like the values and store the row in their
+    # lowest bits. Only float64 values that differ in those bits alone can end up swapped.
     n, width = block.shape
     row_bits = (1 << (n - 1).bit_length()) - 1
     keys = block.astype(np.float64).view(np.int64)
@@ -163,17 +156,15 @@ def _sort_weighted(
 
 
 def _sort(block: NDArray[np.floating], trim: int) -> NDArray[np.float64]:
-    # Transposed, because sorting along the contiguous axis is several times faster. For 100
-    # vectors the sort takes two thirds of the time, and this copy nearly all of the rest.
-    # Measured and not faster: np.partition (8 times as long), a sorting network (4 times),
-    # copying a block before transposing it, and sorting halves.
+    # Transpose, because sorting along the contiguous axis is several times faster. For 100 vectors,
+    # np.partition takes 8 times as long, and a sorting network 4 times as long.
     columns = block.T.copy()
     columns.sort(axis=1)
     return columns[:, trim : len(block) - trim].T.astype(np.float64, copy=False)
 
 
 def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
-    """The block with sorted columns, without `trim` rows at each end; overwrites the block."""
+    """Sort each column and drop `trim` rows at each end; overwrites the block."""
     rows, spare = list(block), np.empty_like(block[0])
     for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
         lesser, greater = rows[low], rows[high]
@@ -189,7 +180,7 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
 
 
 def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> list[NDArray[Any]]:
-    """The result of `_sort_by_network` for so many copies of each row; its rows may be shared."""
+    """Like `_sort_by_network` with row i repeated `copies[i]` times; results may share memory."""
     steps, results = _steps_of_copies(copies, trim)
     rows = dict(zip(_truth_tables(len(block)), block, strict=True))
     for result, (function, first, second) in steps.items():
@@ -199,10 +190,10 @@ def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> lis
 
 @lru_cache(maxsize=2**8)
 def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Step], list[int]]:
-    """Simplify the network for rows with copies; returns its steps by result, and the sorted rows.
+    """Simplify the network for repeated rows; return its steps by result, and the sorted rows.
 
-    A row is named by its truth table. Expressions of minima and maxima are equal for all numbers if
-    they are for zeros and ones (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed once.
+    A row is identified by its truth table. Two min/max expressions that agree on zeros and ones
+    agree on all numbers (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed only once.
     """
     given = _truth_tables(len(copies))
     rows = [table for table, count in zip(given, copies, strict=True) for _ in range(count)]
@@ -222,13 +213,13 @@ def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Ste
 
 @cache
 def _truth_tables(n: int) -> list[int]:
-    """The n rows of the matrix with all 2^n columns of zeros and ones, each as one integer."""
+    """The n rows, as bitmasks, of the matrix whose columns are all 2^n binary vectors."""
     return [sum(1 << column for column in range(2**n) if column >> row & 1) for row in range(n)]
 
 
 @cache
 def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
-    """The pairs of the network that affect these rows, and whether each result of a pair does."""
+    """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
     used, steps = set(range(trim, n - trim)), []
     for low, high in reversed(_network(n)):
         if low in used or high in used:
@@ -239,9 +230,9 @@ def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
 
 @cache
 def _network(n: int) -> tuple[tuple[int, int], ...]:
-    """Batcher's odd-even merge sort (AFIPS 1968): the pairs of rows to put in order."""
+    """The pairs of rows that Batcher's odd-even merge sort compares (AFIPS 1968)."""
     pairs = []
-    size = 1  # of the sorted runs, which are merged in pairs
+    size = 1  # the length of the sorted runs that are merged in pairs
     while size < n:
         step = size
         while step:

@@ -1,9 +1,9 @@
-"""The arithmetic of weighted rules: what a rule finds among w_i copies of each vector.
+"""The arithmetic of weighted aggregators.
 
-A weighted rule is the rule without weights on w_i copies of vector i, with W = Σ w_i in place of n
-and F, the weight that may be Byzantine, in place of f. These functions compute that without the
-copies. Weights stay whole numbers, so that their sums are exact and halves fall as among copies.
-Where weights may be None, there is one copy of each vector.
+A weighted aggregator is defined as the unweighted one applied to w_i copies of vector i. The total
+weight W replaces n, and the Byzantine weight F replaces f. These functions compute the result
+without making the copies. Weights stay integers, so sums and medians are exact. Weights of None
+mean one copy of each vector.
 """
 
 from typing import Any
@@ -18,15 +18,10 @@ Weights = NDArray[np.int64]
 
 
 def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weights:
-    """Count the copies of each vector among the first `count` in an order.
+    """Count how many of the first `count` ≤ W copies in a given order belong to each vector.
 
-    Args:
-        order: A permutation of the vectors, or one in each row: shape (n,) or (m, n).
-        weights: Shape (n,).
-        count: At most W.
-
-    Returns:
-        The shape of `order`, by vector. The last vector that is taken may be taken in part.
+    `order` is a permutation of the n vectors, or an (m, n) matrix of permutations. The result has
+    the same shape and is indexed by vector.
     """
     ordered = weights[order]
     left = count - (ordered.cumsum(axis=-1) - ordered)
@@ -38,16 +33,14 @@ def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weigh
 def mean_of_first(
     vectors: NDArray[np.floating], order: NDArray[np.intp], weights: Weights | None, count: int
 ) -> NDArray[np.float64]:
-    """The mean of the first `count` copies in an order of the vectors, shape (Q,)."""
+    """The mean of the first `count` copies in the given order of the vectors, shape (Q,)."""
     if weights is not None:
         return weighted_sum(first_copies(order, weights, count) / count, vectors)
-    shares = np.zeros(len(vectors))
-    shares[order[:count]] = 1 / count
-    return weighted_sum(shares, vectors)
+    return weighted_sum(np.full(count, 1 / count), vectors, order[:count])
 
 
 def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) -> NDArray[Any]:
-    """The value with `rank` copies before it in ascending order, along the last axis."""
+    """The `rank`-th smallest copy along the last axis, counting from 0."""
     if weights is None:
         return np.partition(values, rank, axis=-1)[..., rank]
     taken = first_copies(np.argsort(values, axis=-1), weights, rank + 1)
@@ -56,7 +49,7 @@ def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) ->
 
 
 def median_of(values: NDArray[np.float64], weights: Weights | None) -> float:
-    """The median of the copies of n numbers."""
+    """The weighted median of n numbers."""
     if weights is None:
         return float(np.median(values))
     total = int(weights.sum())
@@ -65,7 +58,6 @@ def median_of(values: NDArray[np.float64], weights: Weights | None) -> float:
 
 
 def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
-    """The weights of some rows."""
     return None if weights is None else weights[rows]
 
 

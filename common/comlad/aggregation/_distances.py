@@ -1,9 +1,7 @@
-"""Norms, distances and inner products of vectors, accurate beside huge Byzantine vectors.
+"""Norms, distances and inner products that stay accurate if Byzantine vectors are huge.
 
-A rule whose aggregate is a weighted sum Σ w_i x_i finds the weights from the n×n matrix of
-inner products. Only that matrix and the sum read all n×Q numbers.
-
-With `weights`, half of the rows means half of their weight: most rows may then be Byzantine.
+An aggregator that returns a weighted sum Σ w_i x_i finds the weights from the n×n Gram matrix, so
+only two passes read all n×Q values. With `weights`, "half of the rows" means half of the weight.
 """
 
 from functools import partial
@@ -17,44 +15,37 @@ from comlad.aggregation._copies import Weights, order_statistic
 from comlad.aggregation._rows import Matrix, Rows
 from comlad.errors import ConfigError
 
-# Numbers in a block of all rows, and rows and columns of a block of few rows, so that
-# temporary arrays stay in the cache.
+# Block sizes that keep temporary arrays in the cache: in values, and in rows and columns.
 _BLOCK = 2**19
 _ROWS, _COLUMNS = 16, 2**14
-# Columns of a small product, and the most rows for which such products are faster than one.
+# The width of a panel, and the maximum number of rows for which panels are faster.
 _PANEL, _FEW = 512, 32
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
-_ALIKE = 1e-4
-# Sums and small multiples of squares up to this do not overflow.
+_CLOSE = 1e-4
+# Sums and small multiples of squared norms up to this value do not overflow.
 _LARGEST_SQUARE = 1e300
 
 
 def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
-    """⟨x_i − c, x_j − c⟩ for all rows i and j, shape (n, n): symmetric; not finite on overflow.
+    """The Gram matrix ⟨x_i − c, x_j − c⟩, shape (n, n); entries that overflow are not finite.
 
-    c is 0, or the central row if the vectors are much nearer to each other than to 0. The
-    products of vectors equal to that row are then exactly zero.
+    c is 0, unless the vectors are much closer to each other than to 0. Then c is the central row,
+    and vectors equal to that row have products of exactly zero.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         gram = _products(vectors)
-        if weights is None and not (_may_be_alike(gram.diagonal()) and _are_alike(gram)):
+        if weights is None and not (_may_be_clustered(gram.diagonal()) and _are_clustered(gram)):
             return gram
-        # Not about the mean: one huge Byzantine vector moves it so far that the differences
-        # between honest vectors are rounded away.
+        # Do not center on the mean: one huge Byzantine vector moves it so far that the differences between
+        # honest vectors are lost to rounding.
         row, square = central_row(gram, weights)
-        if square > _ALIKE * gram[row, row]:
+        if square > _CLOSE * gram[row, row]:
             return gram
         return _products_about(row, vectors)
 
 
 def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
-    """The centre of the smallest ball about a row that holds more than half of the rows.
-
-    That ball holds an honest vector if more than half are honest.
-
-    Returns:
-        The row, and the squared radius.
-    """
+    """The row with the smallest ball that contains most rows, and that ball's squared radius."""
     half = (len(gram) if weights is None else int(weights.sum())) // 2
     squares = _squares_from(gram)
     squares[np.isnan(squares)] = np.inf
@@ -63,12 +54,17 @@ def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tu
     return row, max(float(radii[row]), 0)
 
 
-def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> NDArray[np.intp]:
-    """The rows whose squared norms do not overflow; only Byzantine vectors are so large.
+def finite_gram(
+    vectors: Matrix, weights: Weights | None = None
+) -> tuple[NDArray[np.intp], NDArray[np.float64]]:
+    """The rows whose squared norms do not overflow, and their `inner_products`."""
+    gram = inner_products(vectors, weights)
+    rows = rows_in_range(gram, weights)
+    return rows, gram[np.ix_(rows, rows)]
 
-    Raises:
-        ConfigError: These are not more than half of the rows.
-    """
+
+def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> NDArray[np.intp]:
+    """The rows whose squared norms do not overflow; raises ConfigError unless most rows qualify."""
     rows = np.flatnonzero(gram.diagonal() < _LARGEST_SQUARE)
     kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
     if kept <= n // 2:
@@ -79,16 +75,16 @@ def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> 
 
 
 def squared_distances(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
-    """‖x_i − x_j‖² for all rows, shape (n, n): symmetric, zero on the diagonal, inf on overflow.
+    """‖x_i − x_j‖², shape (n, n): symmetric, zero on the diagonal, and infinite on overflow.
 
-    The rounding error is about 1e-16 of the squared norms.
+    The rounding error is about 1e-16 times the squared norms.
     """
     gram = inner_products(vectors, weights)
     with np.errstate(over="ignore", invalid="ignore"):
         squares = gram.diagonal()
         distances: NDArray[np.float64] = squares[:, None] + squares
         distances -= np.multiply(gram, 2, out=gram)  # exactly 2 ⟨x_i, x_j⟩
-        if not distances.min() >= 0:  # also if it is NaN
+        if not distances.min() >= 0:  # negative or NaN
             np.maximum(distances, 0, out=distances)  # keeps NaN
         if not np.isfinite(squares).all():
             distances[np.isnan(distances)] = np.inf
@@ -97,7 +93,7 @@ def squared_distances(vectors: Matrix, weights: Weights | None = None) -> NDArra
 
 
 def distance_order(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
-    """Numbers whose order in row i is that of ‖x_i − x_j‖², shape (n, n); the least is its own."""
+    """An n×n matrix whose row i sorts like ‖x_i − x_j‖², with the diagonal entry first."""
     gram = inner_products(vectors, weights)
     if max(gram.diagonal().tolist()) < _LARGEST_SQUARE:
         squares, order = gram.diagonal().copy(), gram
@@ -135,43 +131,40 @@ def squared_distances_to(vectors: Matrix, point: NDArray[np.float64]) -> NDArray
 def squared_distances_to_mean(
     gram: NDArray[np.float64], weights: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """‖x_i − Σ w_j x_j‖² for all i, from the `inner_products`; the weights add up to 1."""
+    """‖x_i − Σ w_j x_j‖² for all i, from the Gram matrix; the weights must sum to 1."""
     to_mean = gram @ weights
     squares: NDArray[np.float64] = gram.diagonal() - 2 * to_mean + weights @ to_mean
     return np.maximum(squares, 0)
 
 
 def norms(vectors: Matrix) -> NDArray[np.float64]:
-    """‖x_i‖₂ of all rows, shape (n,), also where squares overflow or underflow."""
+    """‖x_i‖₂ of all rows, shape (n,); accurate even if the squares overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
         if isinstance(vectors, Rows):
             starts = range(0, vectors.shape[1], width := _width(vectors))
             return np.asarray(np.hypot.reduce([norms(vectors[:, i : i + width]) for i in starts]))
         squares = np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64)
-        lengths: NDArray[np.float64] = np.sqrt(squares)
+        result: NDArray[np.float64] = np.sqrt(squares)
         for row in np.flatnonzero(~((squares > 1e-280) & (squares < np.inf))):
             greatest = np.abs(vectors[row]).max(initial=0)
             if greatest > 0:
                 scaled = vectors[row].astype(np.float64) / greatest
-                lengths[row] = greatest * np.sqrt(scaled @ scaled)
-    return lengths
+                result[row] = greatest * np.sqrt(scaled @ scaled)
+    return result
 
 
-def _may_be_alike(squares: NDArray[np.float64]) -> bool:
-    """Check by the norms whether any row can be near to more than half of the rows.
-
-    This is much faster than all distances. True also if a norm is not finite.
-    """
-    # Lists take less time than arrays for few rows.
+def _may_be_clustered(squares: NDArray[np.float64]) -> bool:
+    """A fast necessary condition for `_are_clustered`; also True if a norm is not finite."""
+    # For few rows, lists are faster than arrays.
     ascending, half = sorted(squares.tolist()), len(squares) // 2
-    # Norms of rows near to the same one differ by at most a factor of (1 + √_ALIKE)/(1 − √_ALIKE).
+    # Within a cluster, norms differ by a factor of at most (1 + √_CLOSE)/(1 − √_CLOSE).
     limits = [1.03**2 * square for square in ascending[: len(squares) - half]]
     return not all(map(gt, ascending[half:], limits))
 
 
-def _are_alike(gram: NDArray[np.float64]) -> bool:
-    """Check whether a row is near to more than half of the rows."""
-    far = _squares_from(gram) > _ALIKE * gram.diagonal()[:, None]
+def _are_clustered(gram: NDArray[np.float64]) -> bool:
+    """Return True if some row is close to more than half of the rows."""
+    far = _squares_from(gram) > _CLOSE * gram.diagonal()[:, None]
     return bool(2 * np.count_nonzero(far, axis=1).min() < len(gram))
 
 
@@ -199,17 +192,17 @@ def _products(vectors: Matrix) -> NDArray[np.float64]:
 
 
 def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
-    """The inner products of few rows as a sum of many small matrix products.
+    """Compute the Gram matrix of a few rows as a sum of many small matrix products.
 
-    BLAS computes these without copying their factors, in half the time. And threads can share the
-    work: numpy holds the GIL during a single product whose result is as small as n × n.
+    BLAS computes small products without copying their factors, in half the time. Threads can also
+    share the work, whereas numpy holds the GIL during one large product with a small result.
     """
     n, half = len(rows), (len(rows) + 1) // 2
 
     def of_panels(panels: NDArray[np.floating]) -> NDArray[np.float64]:
         gram = np.empty((n, n))
-        # For a matrix and its own transpose numpy calls a slower routine. The halves have one
-        # shape, so that neither is rounded differently, which would decide ties.
+        # numpy uses a slower routine for a matrix times its own transpose. Both halves have the same shape,
+        # so that they round identically and rounding cannot break ties.
         for part in slice(half), slice(n - half, n):
             gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
         return gram

@@ -15,12 +15,12 @@ from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_c
 
 @dataclass(frozen=True, slots=True)
 class FABA(NeedsHonestMajority):
-    """The mean after removing, f times, the vector farthest from the mean (Xia et al., IJCAI 2019).
+    """The mean after f removals of the vector farthest from the mean (Xia et al., IJCAI 2019).
 
-    The mean is computed again after each removal. "FABA: An Algorithm for Fast Aggregation
-    against Byzantine Attacks in Distributed Neural Networks". Ties are broken at random.
+    "FABA: An Algorithm for Fast Aggregation against Byzantine Attacks in Distributed Neural
+    Networks". The mean is recomputed after each removal. Ties are broken at random.
 
-    Needs n > 2f.
+    Requires n > 2f.
     """
 
     uses_weights: ClassVar[bool] = True
@@ -28,14 +28,13 @@ class FABA(NeedsHonestMajority):
     def kappa(self, n: int, f: int) -> float:
         """(f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
 
-        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors. Unless exactly the f
-        Byzantine vectors are removed, an honest x_h is. Take the first: it is removed from
-        among all honest and b ≤ f Byzantine vectors with mean µ, none of which is farther from
-        µ than D = ‖x_h − µ‖. So ‖µ − x̄‖ ≤ b/(n − f) · D and D ≤ ‖x_h − x̄‖ + ‖µ − x̄‖; with
-        ‖x_h − x̄‖² ≤ (n − f)V that is D ≤ (1 + ρ)√((n − f)V) and ‖µ − x̄‖ ≤ ρ√((n − f)V). In
-        the end k ≤ f Byzantine vectors, no farther than D from µ, are left in place of k honest
-        x_j, and (n − f)‖aggregate − x̄‖ ≤ kD + k‖µ − x̄‖ + Σ‖x_j − x̄‖, where the sum is at most
-        √(k(n − f)V).
+        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and x_h the first honest
+        vector that is removed; if there is none, the aggregate is x̄. At that point all honest and
+        b ≤ f Byzantine vectors remain, with mean µ, and none is farther from µ than D = ‖x_h − µ‖.
+        So ‖µ − x̄‖ ≤ b/(n − f) · D and D ≤ ‖x_h − x̄‖ + ‖µ − x̄‖. With ‖x_h − x̄‖² ≤ (n − f)V, this
+        gives D ≤ (1 + ρ)√((n − f)V) and ‖µ − x̄‖ ≤ ρ√((n − f)V). In the end, k ≤ f Byzantine
+        vectors within D of µ replace k honest x_j, so
+        (n − f)‖aggregate − x̄‖ ≤ kD + k‖µ − x̄‖ + Σ‖x_j − x̄‖. The sum is at most √(k(n − f)V).
         """
         if n <= 2 * f:
             return math.inf
@@ -45,20 +44,17 @@ class FABA(NeedsHonestMajority):
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         gram = inner_products(vectors, context.weights)[np.ix_(order, order)]
-        # Vectors that are out of range are the farthest from any mean: they are removed first.
+        # Vectors whose norms overflow are the farthest from any mean, so they are removed first.
         rows = rows_in_range(gram, of_rows(context.weights, order))
         gram, order = gram[np.ix_(rows, rows)], order[rows]
         left = as_factors(context.weights, len(vectors))[order]
         count = sum(map(int, left.tolist()))  # a sum of floats is not exact above 2^53
         while count > n - context.f:
-            # Computed again each time: subtracting the removed vector from the mean would
-            # leave its rounding errors there.
+            # Recompute the mean: subtracting a huge vector would leave its rounding error behind.
             squares = squared_distances_to_mean(gram, left / count)
             farthest = np.argmax(np.where(left, squares, -1))
-            # Without one of its copies the farthest vector is still the farthest.
+            # The farthest vector stays the farthest after one of its copies is removed.
             removed = min(int(left[farthest]), count - (n - context.f))
             left[farthest] -= removed
             count -= removed
-        weights = np.zeros(len(vectors))
-        weights[order] = left / count
-        return weighted_sum(weights, vectors)
+        return weighted_sum(left / count, vectors, order)

@@ -12,19 +12,17 @@ from comlad.aggregation._columns import median_rule
 from comlad.aggregation._copies import as_factors, of_rows
 from comlad.aggregation._distances import (
     central_row,
-    inner_products,
+    finite_gram,
     norms,
-    rows_in_range,
     squared_distances_to,
     squared_distances_to_mean,
 )
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.config import require
 
-# With this many steps the result counts as exact. Some dozens are usually enough, and each
-# costs no more than a product with the n×n matrix.
+# The result counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT = 1000
-# The largest relative change of a weight in the last step.
+# The iteration stops when no weight changes by more than this fraction.
 _TOLERANCE = 1e-12
 
 
@@ -33,18 +31,18 @@ class GeometricMedian(NeedsHonestMajority):
     """The point with the smallest sum of distances to all vectors (RFA, Pillutla et al., 2022).
 
     "Robust Aggregation for Federated Learning", IEEE Transactions on Signal Processing 70,
-    Algorithm 2, the smoothed Weiszfeld algorithm: z ← Σ α_i x_i / Σ α_i with
-    α_i = 1 / max(ν, ‖z − x_i‖), until no weight changes by more than 1e-12 of itself. ByzFL does
-    3 iterations from zero with ν = 0.1.
+    Algorithm 2. The smoothed Weiszfeld algorithm repeats z ← Σ α_i x_i / Σ α_i with
+    α_i = 1 / max(ν, ‖z − x_i‖) until the relative change of every weight is at most 1e-12. ByzFL
+    runs 3 iterations from zero with ν = 0.1.
 
-    Needs n > 2f. Vectors whose squared norm overflows have weight 0.
+    Requires n > 2f. Vectors whose squared norm overflows get weight 0.
 
     Args:
-        iterations: The most steps.
-        smoothing: ν; default: 1e-6 of the radius of the smallest ball about a vector that holds
-            more than half of the vectors.
-        start: The first z: "median", coordinate-wise, or "zero" as in ByzFL. Vectors at zero
-            hold back the first steps from there.
+        iterations: The maximum number of iterations.
+        smoothing: ν (default: 1e-6 times the radius of the smallest ball that is centered on a
+            vector and contains more than half of the vectors).
+        start: The initial z: the coordinate-wise "median", or "zero" as in ByzFL. From "zero",
+            vectors at the origin slow down the first iterations.
     """
 
     iterations: int = _EXACT
@@ -56,14 +54,18 @@ class GeometricMedian(NeedsHonestMajority):
     def __post_init__(self) -> None:
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
         if self.smoothing is not None:
-            right = "must be a positive number"
-            require(0 < self.smoothing < math.inf, "smoothing", self.smoothing, right)
+            require(
+                0 < self.smoothing < math.inf,
+                "smoothing",
+                self.smoothing,
+                "must be a positive number",
+            )
 
     def kappa(self, n: int, f: int) -> float:
-        """4(1 + f/(n − 2f))², of the exact geometric median (Allouah et al., AISTATS 2023).
+        """4(1 + f/(n − 2f))² for the exact geometric median (Allouah et al., AISTATS 2023).
 
-        Infinite where the result may not be exact: with fewer iterations, with a fixed ν, which
-        may exceed all distances, and from zero.
+        It is infinite if the result may be inexact: with fewer iterations, a fixed ν or a zero
+        start.
         """
         exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
         if n <= 2 * f or not exact:
@@ -72,9 +74,7 @@ class GeometricMedian(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         checked_count(self, vectors, context)
-        gram = inner_products(vectors, context.weights)
-        rows = rows_in_range(gram, context.weights)
-        gram = gram[np.ix_(rows, rows)]
+        rows, gram = finite_gram(vectors, context.weights)
         row, square = central_row(gram, of_rows(context.weights, rows))
         if square == 0 and self.smoothing is None:  # more than half of the vectors are equal
             majority: NDArray[np.floating] = vectors[rows[row]]
@@ -89,9 +89,7 @@ class GeometricMedian(NeedsHonestMajority):
             former, weights = weights, _normalized(copies / np.maximum(smoothing, distances))
             if (np.abs(weights - former) <= _TOLERANCE * former).all():
                 break
-        all_weights = np.zeros(len(vectors))
-        all_weights[rows] = weights
-        return weighted_sum(all_weights, vectors)
+        return weighted_sum(weights, vectors, rows)
 
     def _distances_to_start(
         self, vectors: NDArray[np.floating], context: Context

@@ -11,15 +11,14 @@ from comlad.aggregation._blocks import by_columns, weighted_sum
 from comlad.aggregation._columns import median_rule
 from comlad.aggregation._copies import Weights, median_of, of_rows
 from comlad.aggregation._distances import (
-    inner_products,
-    rows_in_range,
+    finite_gram,
     squared_distances_to,
     squared_distances_to_mean,
 )
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.config import require
 
-# The length of the last step at most, in bandwidths.
+# The iteration stops when the norm of a step is at most this fraction of the bandwidth.
 _TOLERANCE = 1e-8
 
 
@@ -27,17 +26,17 @@ _TOLERANCE = 1e-8
 class MaximumCorrentropy(NeedsHonestMajority):
     """A local maximum of Σ exp(−‖z − x_i‖² / 2σ²) (Luan, Li, Liu and Chen, TNNLS 36(1), 2025).
 
-    "Robust federated learning: maximum correntropy aggregation against Byzantine attacks".
-    From the coordinate-wise median on, z ← Σ k_i x_i / Σ k_i, where k_i is the kernel at z,
-    until a step is shorter than 1e-8 σ. The default of σ is not from the paper, whose choice
-    could not be verified.
+    "Robust federated learning: maximum correntropy aggregation against Byzantine attacks". Starting
+    from the coordinate-wise median, it repeats z ← Σ k_i x_i / Σ k_i, where k_i is the kernel at z,
+    until z moves by less than 1e-8 σ. The default σ is our own, because we could not verify the
+    paper's choice.
 
-    Needs n > 2f. Vectors whose squared norm overflows have weight 0.
+    Requires n > 2f. Vectors whose squared norm overflows get weight 0.
 
     Args:
-        bandwidth: σ, above 0; default: the root of the median of the squared distances to the
-            coordinate-wise median.
-        iterations: The most steps.
+        bandwidth: σ (default: the square root of the median squared distance to the coordinate-wise
+            median).
+        iterations: The maximum number of iterations.
     """
 
     bandwidth: float | None = None
@@ -47,8 +46,12 @@ class MaximumCorrentropy(NeedsHonestMajority):
 
     def __post_init__(self) -> None:
         if self.bandwidth is not None:
-            right = "must be a positive number"
-            require(0 < self.bandwidth < math.inf, "bandwidth", self.bandwidth, right)
+            require(
+                0 < self.bandwidth < math.inf,
+                "bandwidth",
+                self.bandwidth,
+                "must be a positive number",
+            )
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
@@ -61,9 +64,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
             variance = self.bandwidth * self.bandwidth  # may be infinite; ** would raise
         if variance == 0:  # most vectors are equal to the start
             return start
-        gram = inner_products(vectors, context.weights)
-        rows = rows_in_range(gram, context.weights)
-        gram = gram[np.ix_(rows, rows)]
+        rows, gram = finite_gram(vectors, context.weights)
         copies = of_rows(context.weights, rows)
         weights = _kernel(squares[rows], variance, copies)
         for _ in range(self.iterations - 1):
@@ -72,16 +73,14 @@ class MaximumCorrentropy(NeedsHonestMajority):
             step = weights - former
             if step @ gram @ step <= _TOLERANCE**2 * variance:
                 break
-        all_weights = np.zeros(len(vectors))
-        all_weights[rows] = weights
-        return weighted_sum(all_weights, vectors)
+        return weighted_sum(weights, vectors, rows)
 
 
 def _kernel(
     squares: NDArray[np.float64], variance: float, copies: Weights | None
 ) -> NDArray[np.float64]:
     """k_i / Σ k_j."""
-    # Relative to the nearest vector, as all k_i might underflow.
+    # Divide by the kernel of the nearest vector, because all k_i could underflow.
     with np.errstate(over="ignore"):
         kernel = np.exp((squares.min() - squares) / (2 * variance))
     if copies is not None:

@@ -1,4 +1,4 @@
-"""The mean, of all vectors or of those that have a coordinate."""
+"""The plain mean, and the mean of the nonzero values in each coordinate."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -48,12 +48,12 @@ class Mean:
 
 @dataclass(frozen=True, slots=True)
 class MeanOfSenders:
-    """In each coordinate the mean of the values that are not zero, for sparse vectors; not robust.
+    """The mean of the nonzero values in each coordinate, for sparse vectors; not robust.
 
-    After top-k most coordinates have one sender or none, and the mean of all n vectors would
-    divide them by n. With `clipping` to the median norm before it, a Byzantine vector is no longer
-    than an honest one, but it alone decides the coordinates that no other device has sent.
-    Sparse updates are combined so in DeMo (Peng et al., arXiv 2411.19870).
+    After top-k, most coordinates have at most one sender, and the plain mean would divide their
+    values by n. Clipping to the median norm beforehand bounds the norm of a Byzantine vector, but
+    that vector still decides every coordinate that no other device sends. DeMo combines sparse
+    updates in the same way (Peng et al., arXiv 2411.19870).
     """
 
     uses_weights: ClassVar[bool] = True

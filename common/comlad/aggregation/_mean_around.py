@@ -1,4 +1,4 @@
-"""Means of the values around a robust centre: Meamed and Phocas."""
+"""Means of the values around a robust center: Meamed and Phocas."""
 
 import math
 from dataclasses import dataclass
@@ -31,9 +31,8 @@ from comlad.aggregation._trimmed_mean import TrimmedMean, Trimming
 class MeanAroundMedian(NeedsHonestMajority):
     """The mean of the values nearest to the median ("Meamed", Xie et al., arXiv 1802.10116).
 
-    In every coordinate it averages the n − f values nearest to the median. Of two equally near
-    values the lesser is taken first; in ByzFL that depends on the order of the vectors and on
-    the processor. Needs n > 2f.
+    In every coordinate, it averages the n − f values nearest to the median. Ties go to the smaller
+    value; in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
     """
 
     uses_weights: ClassVar[bool] = True
@@ -46,8 +45,8 @@ class MeanAroundMedian(NeedsHonestMajority):
         n, f, weights = checked_count(self, vectors, context), context.f, context.weights
         if weights is None:
             return by_columns(self.column_rule(n, f), vectors)
-        rule = partial(weighted_mean_around, weights=weights, trim=(n - 1) // 2, count=n - f)
-        return by_columns(rule, vectors)
+        mean = partial(weighted_mean_around, weights=weights, trim=(n - 1) // 2, count=n - f)
+        return by_columns(mean, vectors)
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
         return SortedColumns(partial(mean_around_median, count=n - f))
@@ -73,8 +72,8 @@ class Phocas(Trimming):
         if weights is None:
             return by_columns(self.column_rule(n, f), vectors)
         trim = self.removed_count(n, f)
-        rule = partial(weighted_mean_around, weights=weights, trim=trim, count=n - trim)
-        return by_columns(rule, vectors)
+        mean = partial(weighted_mean_around, weights=weights, trim=trim, count=n - trim)
+        return by_columns(mean, vectors)
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
         return SortedColumns(partial(_mean_around_trimmed_mean, trim=self.removed_count(n, f)))
@@ -86,12 +85,11 @@ def _mean_around_trimmed_mean(columns: Columns, trim: int) -> NDArray[np.float64
 
 
 def _kappa(kappa: float, n: int, f: int) -> float:
-    """κ of averaging the n − f values nearest to a center whose own coefficient is `kappa`.
+    """The κ of averaging the n − f values nearest to a center c whose own κ is `kappa`.
 
-    Let S be n − f values, V the mean of (x − x̄)² over them, and W the n − f values nearest to
-    the center c. W has as many values that are not in S as S has that are not in W, at most f,
-    and they are no farther from c. So |aggregate − x̄| ≤ 2/(n − f) · Σ|x − c| over those in S
-    only, and its square is at most 4f/(n − f) · (mean of (x − c)² over S)
-    = 4f/(n − f) · (V + (c − x̄)²).
+    Let S be any n − f values, with mean x̄ and variance V. The averaged set replaces at most f
+    values of S with values that are no farther from c. So
+    |aggregate − x̄| ≤ 2/(n − f) · Σ|x − c|, summed over the replaced values. Its square is at most
+    4f/(n − f) times the mean of (x − c)² over S, which is V + (c − x̄)².
     """
     return 4 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf

@@ -22,9 +22,9 @@ from comlad.aggregation._trimmed_mean import trimmed_mean_of_sparse
 class Median(NeedsHonestMajority):
     """The coordinate-wise median (Yin et al., ICML 2018, Definition 1).
 
-    For an even number of vectors it is the mean of the two middle values. Needs n > 2f. Where
-    most vectors are zero in a coordinate, as with random sparsification that keeps few, the
-    median is zero too.
+    For an even number of vectors, it is the mean of the two middle values. The median is zero in
+    every coordinate where most vectors are zero, as happens with aggressive random sparsification.
+    Requires n > 2f.
     """
 
     uses_weights: ClassVar[bool] = True

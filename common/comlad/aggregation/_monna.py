@@ -1,4 +1,4 @@
-"""MoNNA's aggregation rule."""
+"""MoNNA, nearest-neighbor averaging around a trusted device."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -17,21 +17,22 @@ MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that
 
 @dataclass(frozen=True, slots=True)
 class MoNNA(NeedsHonestMajority):
-    """The mean of the n − f vectors nearest to a trusted device's (Farhadkhani et al., ICML 2023).
+    """The mean of the n − f vectors nearest to a trusted vector (Farhadkhani et al., ICML 2023).
 
-    "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts
-    itself. The trusted vector is one of the n − f. Ties are broken at random.
+    "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts itself.
+    The trusted vector is one of the n − f. Ties are broken at random.
 
-    Needs n > 2f, and the trusted device's vector: a round without it is skipped. It has no κ,
-    which would have to hold whichever n − f vectors are honest. If the trusted x_t is one of
-    the honest vectors, ‖aggregate − x̄‖² ≤ 4f · V, where V is the mean of ‖x_i − x̄‖² over them:
-    the aggregate averages k ≤ f Byzantine vectors in place of k honest x_j, and they are no
-    farther from x_t. So (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖ over these k, which is at most
-    2√(k Σ‖x_j − x_t‖²) over all honest j, where
+    Requires n > 2f. A round without the trusted device's vector is skipped.
+
+    It has no κ, because κ must hold for every set of n − f vectors. If the trusted vector x_t is
+    honest, then ‖aggregate − x̄‖² ≤ 4f · V, where V is the mean of ‖x_i − x̄‖² over the honest
+    vectors. Proof: k ≤ f Byzantine vectors replace k honest x_j and are no farther from x_t. So
+    (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖, summed over the replaced vectors. This is at most 2√(k
+    Σ‖x_j − x_t‖²), summed over all honest vectors, and
     Σ‖x_j − x_t‖² = (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
 
     Args:
-        trusted: The id of a device that is known to be honest.
+        trusted: The ID of a device that is known to be honest.
     """
 
     trusted: int
@@ -39,7 +40,7 @@ class MoNNA(NeedsHonestMajority):
     uses_weights: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        require(self.trusted >= 0, "trusted", self.trusted, "must be the id of a device")
+        require(self.trusted >= 0, "trusted", self.trusted, "must be a device ID")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)

@@ -1,4 +1,4 @@
-"""Nearest-neighbour mixing (NNM)."""
+"""Nearest-neighbor mixing (NNM)."""
 
 import math
 from collections.abc import Callable
@@ -22,10 +22,10 @@ from comlad.aggregation._rows import Matrix
 
 @dataclass(frozen=True, slots=True)
 class NearestNeighborMixing:
-    """Replace each vector by the mean of its n − f nearest neighbours, itself included (NNM).
+    """Replace each vector with the mean of its n − f nearest neighbors, including itself (NNM).
 
     Allouah, Farhadkhani, Guerraoui, Gupta, Pinot and Stephan, "Fixing by Mixing", AISTATS 2023.
-    Ties are broken at random, not by device id, which a Byzantine device may have chosen.
+    Ties are broken at random rather than by device ID, which an attacker may have chosen.
     """
 
     uses_weights: ClassVar[bool] = True
@@ -37,11 +37,12 @@ class NearestNeighborMixing:
         return n, f
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
-        """κ of a rule applied after NNM: 8f/(n − f) · (1 + κ), Lemma 1 of the paper."""
+        """8f/(n − f) · (1 + κ), from Lemma 1 of the paper."""
         return 8 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
-        order = context.rng.permutation(len(vectors))  # also without ties: the rule may draw, too
+        # Draw even if there are no ties, because the aggregator may use the generator next.
+        order = context.rng.permutation(len(vectors))
         return by_columns(self._transform(vectors, context, lambda: order), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
@@ -52,8 +53,7 @@ class NearestNeighborMixing:
     ) -> ColumnTransform:
         n = checked_count(self, vectors, context)
         count, distances = n - context.f, distance_order(vectors, context.weights)
-        # A matrix product: gathering the neighbours would need n × (n − f) × Q numbers. For float32
-        # vectors it is float32 too, and as accurate as they are.
+        # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         if context.weights is None:
             weights = _smallest(distances, count, order) * vectors.dtype.type(1 / count)
         else:
@@ -73,9 +73,9 @@ class Mixing:
         return self.weights @ block
 
     def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
-        """The mixing with each distinct row once, and the numbers of their copies, ascending.
+        """Deduplicate the rows; return the new mixing and the row counts, in ascending order.
 
-        In high dimension most vectors have the same neighbours, those of least norm.
+        In high dimensions, most vectors share the same neighbors: those with the smallest norms.
         """
         distinct, copies = np.unique(self.weights, axis=0, return_counts=True)
         order = copies.argsort(kind="stable")
@@ -85,7 +85,7 @@ class Mixing:
 def _smallest(
     distances: NDArray[np.float64], count: int, draw_order: Callable[[], NDArray[np.intp]]
 ) -> NDArray[np.bool_]:
-    """Mark the `count` smallest values of every row; of equal ones the first in a drawn order."""
+    """Mark the `count` smallest values of every row, breaking ties in a random order."""
     partitioned = distances.copy()
     partitioned.partition(count - 1, axis=1)
     thresholds = partitioned[:, count - 1, None]

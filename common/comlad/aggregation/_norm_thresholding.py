@@ -17,17 +17,16 @@ from comlad.config import require
 class NormThresholding:
     """The mean of the ⌈(1 − β)n⌉ vectors with the smallest norms (Ghosh et al., 2019).
 
-    Ghosh, Maity, Kadhe, Mazumdar and Ramchandran, "Communication-Efficient and
-    Byzantine-Robust Distributed Learning" (arXiv 1911.09721). The norm is that of the decoded
-    vector, as a Byzantine device could report any norm of its uncompressed gradient. Ties are
-    broken at random.
+    Ghosh, Maity, Kadhe, Mazumdar and Ramchandran, "Communication-Efficient and Byzantine-Robust
+    Distributed Learning", arXiv 1911.09721. We use the norm of the decoded vector, because a
+    Byzantine device could misreport the norm of its uncompressed gradient. Ties are broken at
+    random.
 
-    The paper assumes β ≥ f/n. LAD (Com-TGN in Section VII) takes 0.2 although f/N is 0.3
-    there. It has no κ: a Byzantine vector as long as the longest honest one is averaged,
-    whatever its direction.
+    The paper assumes β ≥ f/n. LAD (Com-TGN in Section VII) uses β = 0.2 although its f/N is 0.3.
+    There is no κ: a Byzantine vector with a small enough norm is averaged, whatever its direction.
 
     Args:
-        beta: β, the fraction of the vectors that is dropped; default: f/n.
+        beta: β, the fraction of the vectors to drop (default: f/n).
     """
 
     beta: float | None = None
@@ -36,11 +35,9 @@ class NormThresholding:
 
     def __post_init__(self) -> None:
         if self.beta is not None:
-            right = "must be at least 0 and less than 1: the fraction that is dropped"
-            require(0 <= self.beta < 1, "beta", self.beta, right)
+            require(0 <= self.beta < 1, "beta", self.beta, "must be in [0, 1)")
 
     def kept_count(self, n: int, f: int) -> int:
-        """How many of n vectors are averaged, if f of them may be Byzantine."""
         if self.beta is None:
             return n - f
         return max(math.ceil((1 - self.beta) * n - 1e-9), 1)  # (1 - 0.7) * 10 is above 3
@@ -57,5 +54,5 @@ class NormThresholding:
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
         count = self.kept_count(n, context.f)
-        shortest = np.argsort(norms(vectors)[order], kind="stable")
-        return mean_of_first(vectors, order[shortest], context.weights, count)
+        ascending = np.argsort(norms(vectors)[order], kind="stable")
+        return mean_of_first(vectors, order[ascending], context.weights, count)

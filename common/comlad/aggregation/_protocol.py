@@ -1,4 +1,4 @@
-"""The interfaces of aggregation rules and pre-aggregations."""
+"""The interfaces of aggregators and pre-aggregators."""
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, replace
@@ -14,17 +14,17 @@ from comlad.errors import ConfigError
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Context:
-    """The inputs of a rule besides the vectors.
+    """The inputs of an aggregator other than the vectors.
 
     Args:
-        f: The number of vectors that may be Byzantine; with weights F, their weight.
-        generator: Where `rng` comes from: the generator itself, or a function that returns the
-            same one in every call and is called only if a rule draws.
-        devices: The device id of each row; None if rows are no longer single devices'.
-        previous: The aggregate of the previous step, shape (Q,). None before the first step,
-            and in a run where no rule has `uses_previous`.
-        weights: The number of samples behind each row, shape (n,): a row counts as so many copies
-            of itself. Always None unless every part has `uses_weights`.
+        f: The number of vectors that may be Byzantine; with weights, their total weight F.
+        generator: The source of `rng`: a generator, or a function that lazily creates one and
+            returns the same object on every call.
+        devices: The device ID of each row; None after rows have been merged.
+        previous: The previous aggregate, shape (Q,). None in the first step, and unless a component
+            sets `uses_previous`.
+        weights: The number of samples behind each row, shape (n,); a row with weight w counts as w
+            copies. None unless every component sets `uses_weights`.
     """
 
     f: int
@@ -35,38 +35,37 @@ class Context:
 
     @property
     def rng(self) -> Generator:
-        """The random numbers of this round, to break ties and to group vectors."""
+        """The random generator of this round, for breaking ties and grouping vectors."""
         return self.generator() if callable(self.generator) else self.generator
 
     def count(self, vectors: Sized) -> int:
-        """n, the number of the vectors; with weights W, the sum of these."""
+        """The number of vectors n; with weights, the total weight W."""
         return len(vectors) if self.weights is None else int(self.weights.sum())
 
     def without_equal_weights(self) -> "Context":
-        """The context without weights if all are equal, with as many vectors as fit into F."""
+        """If all weights equal w, return the unweighted context with f = ⌊F/w⌋."""
         if self.weights is None or (self.weights != self.weights[0]).any():
             return self
         return replace(self, f=self.f // int(self.weights[0]), weights=None)
 
     def after(self, rows: int, n: int, f: int) -> "Context":
-        """The context after a pre-aggregation of so many rows into n, f of them Byzantine."""
+        """The context after a pre-aggregator maps `rows` vectors to n, f of them Byzantine."""
         if n == rows and f == self.f:
             return self
         return replace(self, f=f, devices=self.devices if n == rows else None)
 
 
-# Computes a block of columns of the result, (n', w), from these columns of the vectors, (n, w). The
-# result is a new array.
+# Maps a block of columns of the input, shape (n, w), to a new array of shape (n', w).
 ColumnTransform = Callable[[NDArray[np.floating]], NDArray[np.floating]]
 
 
 class Aggregator(Protocol):
-    """An aggregation rule: a frozen dataclass whose fields are its parameters.
+    """An aggregator: a frozen dataclass whose fields are its parameters.
 
-    A rule that uses `context.previous` has an attribute `uses_previous = True`. Otherwise the
-    server does not keep the aggregate, which is as large as the model. One that uses
-    `context.weights` has `uses_weights = True`; its `check` then gets W and F as n and f.
-    One that may remove fewer than f outliers has a method `removed_count(n, f)`, for a warning.
+    Three members are optional. With `uses_previous = True`, the server keeps the last aggregate and
+    passes it as `context.previous`. With `uses_weights = True`, the aggregator must use
+    `context.weights`, and `shortfall` receives W and F as n and f. If `removed_count(n, f)` returns
+    less than f, the user gets a warning.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -76,52 +75,52 @@ class Aggregator(Protocol):
         """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        """The aggregate, float64 of shape (Q,), of finite vectors, float32 or float64 of (n, Q).
+        """Aggregate finite float32 or float64 vectors, shape (n, Q), into float64 of shape (Q,).
 
-        The rows are in the order of the device ids, and must not be changed. `Aggregation`
-        calls `check` first.
+        The rows are sorted by device ID and must not be modified. `Aggregation` calls this only if
+        there is no `shortfall`.
         """
 
 
 class PreAggregator(Protocol):
-    """A transformation of the vectors before the rule: a frozen dataclass, like a rule."""
+    """A transformation of the vectors before the aggregator; also a frozen dataclass."""
 
     def shortfall(self, n: int, f: int) -> str | None:
         """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
-        """The number of vectors it returns for n, and how many of them may be Byzantine.
+        """The number of output vectors, and how many of them may be Byzantine.
 
-        If it returns n vectors, row i must still belong to the device of row i. With weights it
-        must return n, and each row keeps its weight.
+        If there are n outputs, each row must still belong to the same device. With weights, there
+        must be n outputs, and each row keeps its weight.
         """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
-        """The vectors that the rule is given, shape (n', Q), of the same dtype."""
+        """The transformed vectors, shape (n', Q), with the same dtype."""
 
 
 class ColumnRule(Protocol):
-    """Aggregates a block of columns. May be called in several threads."""
+    """A function that aggregates a block of columns; it may run in several threads at once."""
 
     def __call__(
         self, block: NDArray[np.floating], may_overwrite: bool = False
     ) -> NDArray[np.float64]:
-        """The aggregate, shape (w,), of a block of shape (n, w), which it may overwrite if told."""
+        """Aggregate a block of shape (n, w) into shape (w,)."""
 
 
 class CoordinatewiseAggregator(Protocol):
-    """A rule whose aggregate depends in every coordinate on that coordinate of the vectors only."""
+    """An aggregator that treats each coordinate independently."""
 
     def column_rule(self, n: int, f: int) -> ColumnRule:
-        """The rule for n vectors, f of them Byzantine. The caller calls `check` first."""
+        """The block function for n vectors, f of them Byzantine; assumes no `shortfall`."""
 
 
 @runtime_checkable
 class ColumnwisePreAggregator(Protocol):
-    """A pre-aggregation that can transform a block of columns at a time.
+    """A pre-aggregator that can transform one block of columns at a time.
 
-    Before a coordinate-wise rule, the matrix of all transformed vectors is then not needed. Such a
-    rule does not draw, so that the transformation need not draw more than it uses.
+    Before a coordinate-wise aggregator, this avoids materializing the transformed matrix. Such an
+    aggregator uses no random numbers, so the transformation may skip draws that it does not need.
     """
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
@@ -130,10 +129,10 @@ class ColumnwisePreAggregator(Protocol):
 
 @runtime_checkable
 class RobustAggregator(Protocol):
-    """A rule with a proven robustness coefficient κ (Allouah et al., AISTATS 2023, Definition 2).
+    """An aggregator with a proven robustness coefficient κ (Allouah et al., AISTATS 2023).
 
-    It is (f, κ)-robust if for any n − f of the vectors, with mean x̄,
-    ‖aggregate − x̄‖² ≤ κ · (mean of ‖x_i − x̄‖² over these n − f).
+    It is (f, κ)-robust (Definition 2) if every set of n − f vectors, with mean x̄, satisfies
+    ‖aggregate − x̄‖² ≤ κ · (mean of ‖x_i − x̄‖² over the set).
     """
 
     def kappa(self, n: int, f: int) -> float:
@@ -142,27 +141,26 @@ class RobustAggregator(Protocol):
 
 @runtime_checkable
 class RobustPreAggregator(Protocol):
-    """A pre-aggregation with a proven κ together with any robust rule."""
+    """A pre-aggregator that has a proven κ when combined with any robust aggregator."""
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
-        """κ of both together; `kappa` is that of the rule for the vectors it is given."""
+        """The combined κ, given the aggregator's `kappa` for the transformed vectors."""
 
 
 @runtime_checkable
 class UsesTrustedDevice(Protocol):
-    """A rule that assumes that one given device is honest."""
+    """An aggregator that assumes that a given device is honest."""
 
     @property
     def trusted(self) -> int:
-        """The id of that device."""
+        """The ID of the trusted device."""
 
 
 @runtime_checkable
 class SparseAggregator(Protocol):
-    """A coordinate-wise rule that can aggregate sparse vectors without a dense matrix.
+    """A coordinate-wise aggregator that handles sparse vectors without a dense matrix.
 
-    Every coordinate of its aggregate depends on that coordinate of the vectors only, so that
-    it can be called for a range of coordinates at a time.
+    It may be called for one range of coordinates at a time.
     """
 
     def aggregate_sparse(
@@ -173,15 +171,15 @@ class SparseAggregator(Protocol):
         dimension: int,
         context: Context,
     ) -> NDArray[np.float64]:
-        """The aggregate, shape (Q,), of n sparse vectors. The caller calls `check` first.
+        """Aggregate n sparse vectors into shape (Q,); assumes no `shortfall`.
 
         Args:
-            indices: The coordinates of all vectors' values, one vector after the other.
-            values: The values at these coordinates; all others are zero.
-            n: The number of vectors; with weights W.
+            indices: The concatenated coordinates of all vectors.
+            values: The values at those coordinates; all other values are zero.
+            n: The number of vectors; with weights, W.
             dimension: Q.
-            context: As for `__call__`; `previous` has the same Q coordinates, and `weights`
-                has for each of the values the weight of its vector.
+            context: As for `__call__`, except that `previous` covers the same Q coordinates and
+                `weights` has one entry per value.
         """
 
 

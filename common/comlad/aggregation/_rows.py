@@ -1,4 +1,4 @@
-"""Long vectors as a matrix that is never made, of which rules read a block of columns at a time."""
+"""A virtual matrix of large vectors, which aggregators read one block of columns at a time."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,17 +8,17 @@ from numpy.typing import DTypeLike, NDArray
 
 from comlad.process.memory import release
 
-# After so many columns, the pages that were read of vectors in files are given back.
+# The pages of memory-mapped vectors are released each time this many columns have been read.
 _RELEASED = 2**20
 
 
 class Rows:
-    """Finite vectors, each where it was received; `rows[:, columns]` is a new array.
+    """Finite vectors that stay in their receive buffers; `rows[:, columns]` is a new array.
 
     Args:
-        vectors: For each its ascending indices, or None for all, and the values at these.
+        vectors: For each vector, its ascending indices (None if it is dense) and its values.
         dimension: Q.
-        dtype: Of the blocks.
+        dtype: The default dtype of a block.
     """
 
     def __init__(
@@ -37,14 +37,13 @@ class Rows:
         return self.block(key[1])[key[0]]
 
     def block(self, columns: slice, dtype: DTypeLike | None = None) -> NDArray[np.floating]:
-        """Some columns of all rows, by default in the type of the blocks."""
         start, end, _ = columns.indices(self.shape[1])
         block = np.empty((len(self), end - start), dtype or self.dtype)
         for row, (indices, values) in zip(block, self._vectors, strict=True):
             if indices is None:
                 row[:] = values[start:end]
             else:
-                # Of the same type, or numpy would convert all indices.
+                # Match the dtype, otherwise numpy converts all indices.
                 kept = slice(*indices.searchsorted(np.array([start, end], indices.dtype)))
                 row.fill(0)
                 row[indices[kept] - start] = values[kept]

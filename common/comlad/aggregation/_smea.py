@@ -11,10 +11,10 @@ from comlad.aggregation._blocks import weighted_sum
 from comlad.aggregation._distances import inner_products, rows_in_range
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
-# The most subsets, and the most subsets times the square of their size: some seconds.
+# Limits on the number of subsets, and on that number times size², for a search of a few seconds.
 _SUBSETS = 200_000
 _WORK = 200_000_000
-# Numbers in the matrices that are decomposed in one call.
+# The total size of the matrices that are decomposed in one call.
 _BATCH = 1_000_000
 
 
@@ -22,12 +22,13 @@ _BATCH = 1_000_000
 class SMEA(NeedsHonestMajority):
     """The mean of the n − f vectors with the smallest covariance (Allouah et al., ICML 2023).
 
-    Smallest maximum eigenvalue averaging, of "On the Privacy-Robustness-Utility Trilemma in
-    Distributed Learning": of all subsets of n − f vectors, the one whose covariance has the
-    smallest largest eigenvalue. Ties, to 12 digits, are broken at random.
+    Smallest maximum eigenvalue averaging, from "On the Privacy-Robustness-Utility Trilemma in
+    Distributed Learning". Among all subsets of n − f vectors, it selects the one that minimizes the
+    top eigenvalue of the covariance. Eigenvalues that agree to 12 digits are tied, and ties are
+    broken at random.
 
-    Needs n > 2f, and few enough subsets to search all in some seconds: f ≤ 9 for 20 vectors,
-    f ≤ 2 for 100.
+    Requires n > 2f. The search is exhaustive and must finish within seconds, which limits f to 9
+    for 20 vectors and to 2 for 100 vectors.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -39,12 +40,11 @@ class SMEA(NeedsHonestMajority):
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − 2f).
 
-        Let T be the vectors in both the chosen subset S and the honest ones H, at least
-        n − 2f. Along a unit vector v the means of a set A and of a part T of it differ by at
-        most √((|A| − |T|) / |T| · λ_A), where λ_A is A's largest eigenvalue, as that difference
-        alone makes so much variance. Along x̄_S − x̄_H, by way of T,
-        ‖x̄_S − x̄_H‖ ≤ √ρ (√λ_S + √λ_H) ≤ 2√(ρ λ_H) with ρ = f/(n − 2f), as S has the smallest
-        λ; and λ_H is at most the honest variance.
+        The chosen subset S and the honest set H share a set T of at least n − 2f vectors. Along any
+        unit vector, the means of a set A and of its subset T differ by at most
+        √((|A| − |T|) / |T| · λ_A), where λ_A is the top eigenvalue of A. Applying this to S and H
+        along x̄_S − x̄_H gives ‖x̄_S − x̄_H‖ ≤ √ρ (√λ_S + √λ_H), with ρ = f/(n − 2f). Finally,
+        λ_S ≤ λ_H, and λ_H is at most the honest variance.
         """
         return 4 * f / (n - 2 * f) if n > 2 * f else math.inf
 
@@ -52,13 +52,11 @@ class SMEA(NeedsHonestMajority):
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(n)
         gram = inner_products(vectors)[np.ix_(order, order)]
-        # A subset with a vector that is out of range has no finite eigenvalue.
+        # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
         rows = rows_in_range(gram)
         gram, order = gram[np.ix_(rows, rows)], order[rows]
         chosen = order[_smallest_eigenvalue(gram, min(n - context.f, len(rows)))]
-        weights = np.zeros(n)
-        weights[chosen] = 1 / len(chosen)
-        return weighted_sum(weights, vectors)
+        return weighted_sum(np.full(len(chosen), 1 / len(chosen)), vectors, chosen)
 
 
 def _feasible(n: int, f: int) -> bool:
@@ -67,15 +65,15 @@ def _feasible(n: int, f: int) -> bool:
 
 
 def _smallest_eigenvalue(gram: NDArray[np.float64], size: int) -> NDArray[np.intp]:
-    """The first subset, in lexicographic order, with the smallest largest eigenvalue."""
+    """The first subset, in lexicographic order, that minimizes the top eigenvalue."""
     n = len(gram)
     if size == n:
         return np.arange(n)
     count = math.comb(n, size)
     members = itertools.chain.from_iterable(itertools.combinations(range(n), size))
     subsets = np.fromiter(members, np.intp, count * size).reshape(count, size)
-    # The variance along any direction is a lower bound of the largest eigenvalue. Along the
-    # top eigenvector of all vectors, where Byzantine ones stand out, it excludes most subsets.
+    # The variance along any direction is a lower bound on the top eigenvalue. Byzantine vectors stand
+    # out along the top eigenvector of all vectors, so that direction prunes most subsets.
     bounds = _along_top(gram)[subsets].var(axis=1)
     order = np.argsort(bounds, kind="stable")
     eigenvalues = np.full(count, np.inf)
@@ -85,19 +83,19 @@ def _smallest_eigenvalue(gram: NDArray[np.float64], size: int) -> NDArray[np.int
         if bounds[rows[0]] > eigenvalues.min() * (1 + 1e-9):
             break
         eigenvalues[rows] = _top_eigenvalues(gram, subsets[rows])
-    # Eigenvalues that are equal but for rounding are ties.
+    # Eigenvalues that differ only by rounding are tied.
     chosen: NDArray[np.intp] = subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))]
     return chosen
 
 
 def _along_top(gram: NDArray[np.float64]) -> NDArray[np.float64]:
-    """⟨v, x_i⟩ up to a constant, where v is the top eigenvector of the covariance of all."""
+    """⟨v, x_i⟩ up to a constant, where v is the top eigenvector of the overall covariance."""
     top = np.linalg.eigh(_centered(gram))[1][:, -1]
-    # From the products that are not centered: beside a huge Byzantine vector, the centered
-    # ones of honest vectors are all rounding error.
+    # Use the uncentered products: next to a huge Byzantine vector, the centered products of honest
+    # vectors are pure rounding error.
     along = gram @ top
-    length = np.sqrt(max(top @ along, 0))
-    return along / length if length > 0 else np.zeros(len(gram))
+    norm = np.sqrt(max(top @ along, 0))
+    return along / norm if norm > 0 else np.zeros(len(gram))
 
 
 def _top_eigenvalues(gram: NDArray[np.float64], subsets: NDArray[np.intp]) -> NDArray[np.float64]:
@@ -108,7 +106,7 @@ def _top_eigenvalues(gram: NDArray[np.float64], subsets: NDArray[np.intp]) -> ND
 
 
 def _centered(gram: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The inner products about the mean."""
+    """The Gram matrix of the vectors after subtracting their mean."""
     means = gram.mean(axis=-1, keepdims=True)
     overall = means.mean(axis=-2, keepdims=True)
     centered: NDArray[np.float64] = gram - means - means.swapaxes(-1, -2) + overall

@@ -10,12 +10,10 @@ from comlad.errors import ConfigError
 
 
 def to_array(name: str, values: Any) -> NDArray[np.floating]:
-    """Numbers, a tensor or a list of tensors as an array, which may share their memory.
+    """Convert numbers, a tensor or a list of tensors to an array that may share their memory.
 
-    It is float32 for float32, and for tensors of shorter floats; else float64.
-
-    Raises:
-        ConfigError: They are no array of numbers; the message has `name`.
+    The result is float32 for float32 input and for half-precision tensors, and otherwise float64.
+    `name` identifies the argument in errors.
     """
     try:
         if _first_tensor(values) is not None:
@@ -29,11 +27,11 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
 
 
 def to_type_of(original: object, array: NDArray[Any]) -> Any:
-    """The array as a tensor with the device and float type of `original`, if that has tensors."""
+    """If `original` holds tensors, convert the array to their device and floating-point dtype."""
     if (tensor := _first_tensor(original)) is None:
         return array
     dtype = tensor.dtype if tensor.is_floating_point() else None
-    # A copy: a rule may return a row of its input.
+    # Copy, because an aggregator may return a row of its input.
     return sys.modules["torch"].tensor(array, dtype=dtype, device=tensor.device)
 
 
@@ -48,5 +46,5 @@ def _on_host(value: Any) -> Any:
     if _first_tensor([value]) is None:
         return value
     tensor = value.detach().cpu()
-    is_short = tensor.is_floating_point() and tensor.element_size() < 4  # numpy has no bfloat16
-    return (tensor.float() if is_short else tensor).numpy()
+    is_half = tensor.is_floating_point() and tensor.element_size() < 4  # numpy has no bfloat16
+    return (tensor.float() if is_half else tensor).numpy()

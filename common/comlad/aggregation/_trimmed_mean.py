@@ -99,33 +99,28 @@ def trimmed_mean_of_sparse(
     *,
     weights: Weights | None = None,
 ) -> NDArray[np.float64]:
-    """The trimmed mean of sparse columns, shape (Q,), in time proportional to their values.
+    """The trimmed mean of sparse columns, shape (Q,), without a dense matrix.
 
-    Args:
-        indices: The column of each value; none occurs more than n times.
-        values: All other values are zero.
-        n: The number of values in a column, zeros included; 2 · trim < n.
-        dimension: Q.
-        trim: b.
-        weights: Of each value; n and b then count weight.
+    The arguments are those of `SparseAggregator.aggregate_sparse`, with 2 · trim < n. With
+    `weights`, which has one entry per value, n and `trim` are weights too.
     """
-    # Zeros lie between the negative and the positive values of a column and add nothing, so that
-    # each sign can be trimmed by itself.
+    # Zeros lie between the negative and the positive values of a column and add nothing to the sum, so
+    # each sign can be trimmed separately.
     if weights is not None:
         shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
         return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
-    # Trimming empties each column with at most `trim` values: most, if vectors are very sparse.
+    # Trimming empties every column with at most `trim` values. Very sparse data has many.
     may_stay = np.bincount(indices)[indices] > trim
     groups, sizes = _sort_by_group(indices[may_stay], values[may_stay])
-    # The smallest of a group are dropped only if the column has few zeros, which lie below them.
+    # The smallest values of a group are dropped only if the column has few zeros.
     left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
     groups, sizes = groups[left], sizes[left]
     is_first = np.ones(len(groups), bool)
     is_first[1:] = groups[1:] != groups[:-1]
-    # Not np.add.reduceat, which adds up in another order.
+    # np.add.reduceat would sum in a different order.
     sums = np.bincount(is_first.cumsum() - 1, sizes)
     columns, are_negative = np.divmod(groups[is_first], 2)
-    # Only columns with values are written to: others need no memory before they are read.
+    # Write only the columns that have values, so that untouched pages need no memory.
     total = np.zeros(dimension)
     positive = are_negative == 0
     total[columns[positive]] = sums[positive]
@@ -137,11 +132,11 @@ def trimmed_mean_of_sparse(
 def _kept_weights(
     columns: NDArray[np.int64], values: NDArray[np.float64], weights: Weights, total: int, trim: int
 ) -> Weights:
-    """The weight of each value that is left if each sign is trimmed from its extreme inwards."""
+    """The weight that each value keeps after both signs are trimmed from the outside in."""
     groups = 2 * columns + (values < 0)
     order = np.lexsort((-np.abs(values), groups))
     groups, ordered = groups[order], weights[order]
-    larger = ordered.cumsum() - ordered  # may wrap around, which leaves its differences right
+    larger = ordered.cumsum() - ordered  # may wrap around, but differences stay correct
     larger -= larger[np.searchsorted(groups, groups)]
     kept = np.empty_like(weights)
     kept[order] = (larger + ordered).clip(trim, total - trim) - larger.clip(trim, total - trim)
@@ -158,10 +153,10 @@ def _has_larger(groups: NDArray[np.int64], count: int) -> NDArray[np.bool_]:
 def _sort_by_group(
     columns: NDArray[np.int64], values: NDArray[np.float64]
 ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
-    """Sort values by column and sign, and by descending size within such a group.
+    """Sort values by column, then by sign, then by descending magnitude.
 
     Returns:
-        Twice the column of each value, plus 1 if it is negative; and its absolute value.
+        Each value's group (2 · column, plus 1 if the value is negative) and its magnitude.
     """
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)
@@ -169,8 +164,8 @@ def _sort_by_group(
         groups, sizes = 2 * columns + (values < 0), np.abs(values)
         order = np.lexsort((-sizes, groups))
         return groups[order], sizes[order]
-    # For float32 values, group and size fit into one integer: the first bit of a float is its
-    # sign, and the others are in the order of its size. Sorting integers is many times faster.
+    # Sorting integers is many times faster. For float32, group and magnitude fit into one integer,
+    # because the top bit of a float is its sign and the other bits order like its magnitude.
     keys = columns << 32 | singles.view(np.uint32) ^ np.uint32(2**31 - 1)
     keys.sort()
     bits = (keys & (2**31 - 1) ^ (2**31 - 1)).astype(np.uint32)

@@ -1,6 +1,6 @@
-"""From numbers of samples to the weights of a rule and to F, the weight that may be Byzantine.
+"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine.
 
-Runs, `aggregate`, Flower and NVFlare all take them from here.
+Runs, `aggregate`, Flower and NVFlare all share this logic.
 """
 
 from bisect import bisect_left
@@ -17,23 +17,24 @@ from comlad.aggregation._mean import Mean
 from comlad.config import require
 from comlad.errors import ConfigError
 
-SAMPLE_COUNT = "a whole number from 1 to 2^53"
+SAMPLE_COUNT = "an integer from 1 to 2^53"
 
 _REMEDY = "set `samples` to certified counts, or set `cap` to limit each weight"
-_NAMED = 10  # devices in warnings of one kind
+_NAMED = 10  # the maximum number of devices that get the same warning
 
 
 @dataclass(frozen=True, slots=True)
 class Weighting:
-    """The weights of all devices, whether they reply or not.
+    """The weights of all devices, including those that do not reply.
 
     Args:
-        weights: w_i by the id or name of a device.
-        tolerate: The share of the samples that may be Byzantine, or a number of devices, which may
-            be the largest ones.
-        overstated: The stated and the certified number of each device that states too many.
+        weights: The weight of each device, by ID or name.
+        tolerate: The fraction of the samples, or the number of devices, that may be Byzantine. A
+            number covers the largest devices.
+        overstated: The reported and the certified count of each device that reports too many
+            samples.
         noun: The word for a device in messages.
-        is_unbounded: True if a device can get any weight by stating it.
+        is_unbounded: True if a device can obtain any weight by reporting it.
     """
 
     weights: Mapping[Any, int]
@@ -53,12 +54,13 @@ class Weighting:
         noun: str = "device",
         are_true: bool = False,
     ) -> "Weighting":
-        """Weight each device by the lesser of its stated and its certified number of samples.
+        """Weight each device by the minimum of its reported and its certified sample count.
 
         Args:
-            cap: The largest share of a device. Weights are truncated at the largest t with
-                t ≤ cap · Σ min(w_i, t) (Portnoy, Tirosh and Hendler, arXiv 2004.04986).
-            are_true: True if the numbers were counted, and are no claims of the devices.
+            cap: The maximum fraction of the weight for one device. Weights are truncated at the
+                largest t with t ≤ cap · Σ min(w_i, t) (Portnoy, Tirosh and Hendler,
+                arXiv 2004.04986).
+            are_true: True if the counts were measured rather than reported by the devices.
         """
         certified = certified or {}
         over = {i: (stated[i], most) for i, most in certified.items() if stated.get(i, 0) > most}
@@ -75,7 +77,7 @@ class Weighting:
         return sum(self.weights.values())
 
     def byzantine(self, faulty: Iterable[Any] = ()) -> int:
-        """F, the weight that may be Byzantine besides that of devices which are known to be."""
+        """F, the weight that may be Byzantine, after subtracting the known `faulty` devices."""
         if isinstance(self.tolerate, Integral):
             weight = sum(sorted(self.weights.values(), reverse=True)[: int(self.tolerate)])
         else:
@@ -83,9 +85,9 @@ class Weighting:
         return max(weight - sum(self.weights.get(device, 0) for device in faulty), 0)
 
     def of_devices(self, devices: Iterable[Any]) -> Weights:
-        """The weights of some devices for a `Context`; raises ConfigError if they overflow."""
+        """The weights of the given devices, for a `Context`; raises ConfigError on overflow."""
         weights = [self.weights[device] for device in devices]
-        require(sum(weights) < 2**63, "all samples", sum(weights), "must be fewer than 2^63")
+        require(sum(weights) < 2**63, "the total weight", sum(weights), "must be below 2^63")
         return np.array(weights, np.int64)
 
     def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
@@ -120,29 +122,31 @@ class Weighting:
             raise ConfigError(reason, key=key.removeprefix("[").replace("] ", "."))
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
-        """The devices with more than F; if F plays no part, one with half of the weight."""
+        """The devices whose weight exceeds F, or half of the total if the aggregator ignores F."""
         limit = self._withstood(aggregation)
         if limit is None:
             limit = (self.total - 1) // 2
         return [device for device, weight in self.weights.items() if weight > limit]
 
     def warnings(self, aggregation: Aggregation) -> list[str]:
-        """Name the devices that overstate their samples, and those that the rule must trust."""
+        """Warn about devices that overstate their samples or are too large to defend against."""
         overstated = [
-            f"{self.noun} {device} states {stated:,} samples: only the certified {most:,} count"
+            f"{self.noun} {device} reports {stated:,} samples but is certified for only {most:,}"
             for device, (stated, most) in self.overstated.items()
         ]
         if aggregation == Aggregation(Mean()) or not self.weights:  # nobody expects protection
             return _first(overstated)
         general = [aggregation.warning(self.total, self.byzantine(), "samples")]
         if self.is_unbounded:
-            general.append(f"a {self.noun} that overstates its samples breaks the rule: {_REMEDY}")
-        limit = "half or more"
+            general.append(
+                f"a {self.noun} can gain any weight by overstating its samples; {_REMEDY}"
+            )
+        limit = "which is at least half"
         if (withstood := self._withstood(aggregation)) is not None:
             limit = f"more than the {self._percent(withstood)} that may be Byzantine"
         unprotected = [
             f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
-            f"{limit}: the rule gives no protection from it"
+            f"{limit}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
         return [*filter(None, general), *_first(overstated), *_first(unprotected)]
@@ -159,27 +163,26 @@ class Weighting:
 
 
 def tolerated_count(tolerate: int | float, n: int) -> int:
-    """A whole number as it is, or a share of n rounded down."""
+    """Return an integer unchanged, or convert a fraction of n to a count, rounding down."""
     if isinstance(tolerate, Integral):
         return int(tolerate)
     return int(tolerate * n * (1 + 1e-15))  # 0.29 * 100 is 28.999999999999996
 
 
 def check_tolerance(key: str, value: Any) -> None:
-    """Raise ConfigError unless the value is a number of devices or a share below a half."""
+    """Raise ConfigError unless the value is a number of devices or a fraction below 0.5."""
     is_valid = isinstance(value, Integral) or (isinstance(value, Real) and value < 0.5)
-    right = "must be a whole number from 0 up, or a share below 0.5"
-    require(is_valid and value >= 0, key, value, right)
+    require(is_valid and value >= 0, key, value, "must be a count or a fraction in [0, 0.5)")
 
 
 def is_sample_count(value: Any) -> bool:
-    """Check that a value is a whole number from 1 to 2^53, of any type of numbers."""
+    """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
     is_number = isinstance(value, Real) and not isinstance(value, bool)
     return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
 
 
 def _truncation(weights: Collection[int], cap: float) -> int:
-    """The largest t with t ≤ cap · Σ min(w_i, t); 1 if the devices are too few for any."""
+    """The largest t with t ≤ cap · Σ min(w_i, t); 1 if there are too few devices for any t."""
 
     def exceeds(limit: int) -> bool:
         return limit > tolerated_count(float(cap), sum(min(weight, limit) for weight in weights))
@@ -189,4 +192,4 @@ def _truncation(weights: Collection[int], cap: float) -> int:
 
 def _first(warnings: list[str]) -> list[str]:
     more = len(warnings) - _NAMED
-    return [*warnings[:_NAMED], f"the same holds for {more} more"] if more > 0 else warnings
+    return [*warnings[:_NAMED], f"{more} similar warnings are not shown"] if more > 0 else warnings

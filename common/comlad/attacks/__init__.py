@@ -1,7 +1,7 @@
-"""Attacks: the messages of Byzantine devices.
+"""Attacks: the messages that Byzantine devices send.
 
-If an attack has a parameter `f`, `tolerate` or `aggregator` without a default, an experiment file
-gives it the number of Byzantine devices, the number that the rule assumes, or the rule.
+An experiment file fills in three parameters of an attack if they have no default: `f` (the number
+of Byzantine devices), `tolerate` (the number that the aggregator expects) and `aggregator`.
 """
 
 from comlad.attacks._alie import ALittleIsEnough

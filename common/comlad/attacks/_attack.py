@@ -1,4 +1,4 @@
-"""Apply an attack to the honest vectors of a training loop, outside of a run."""
+"""Apply an attack in a custom training loop, outside of a run."""
 
 import warnings
 from collections.abc import Mapping
@@ -29,15 +29,10 @@ _MANY_ROUNDS = 2**32
 
 @dataclass(slots=True)
 class AttackState:
-    """The state of an attack between the steps of a training loop; `attack` updates it.
-
-    Args:
-        round: The number of steps so far.
-        devices: The state of each Byzantine device, by its row.
-    """
+    """The state of an attack between the steps of a training loop; `attack` updates it."""
 
     round: int = 0
-    devices: dict[int, StateVectors] = field(default_factory=dict)
+    devices: dict[int, StateVectors] = field(default_factory=dict)  # by output row
 
 
 def attack(
@@ -50,58 +45,58 @@ def attack(
     state: AttackState | None = None,
     **parameters: Any,
 ) -> Any:
-    """Compute the vectors that f Byzantine devices send beside H honest ones; n = H + f.
+    """Compute the vectors that f Byzantine devices send, given H honest vectors; n = H + f.
 
         attack(gradients, "alie", f=4, z=1.5)
         attack(gradients, "opt-ipm", f=4, aggregator="krum")
 
-    Parameters with which the attack has no effect give a UserWarning.
+    Parameters that make the attack ineffective issue a UserWarning.
 
     Args:
-        honest_vectors: Shape (H, Q): an array, a tensor, or a list of H of them.
-        kind: The attack's kind, its table as in an experiment file, or the attack itself.
+        honest_vectors: An array, a tensor or a list of either, shape (H, Q).
+        kind: A kind, an [attack] table as a dictionary, or an attack object.
         f: The number of Byzantine devices.
-        own: The vectors that they would send if they were honest, shape (f, Q), for attacks such
-            as sign-flip; default: each the mean of the honest vectors.
-        rng: A generator or a seed, for attacks that draw; default: new random numbers.
-        state: The same object in every step, for replay and mimic; without it mimic chooses by
-            the vectors of this step alone.
-        parameters: Of the attack, as in its table.
+        own: The vectors that the attackers would send if they were honest, shape (f, Q), for
+            attacks such as sign-flip (default: the honest mean).
+        rng: A generator or a seed for randomized attacks (default: unseeded).
+        state: For replay and mimic; pass the same object in every step. Without it, mimic uses only
+            the current step's vectors.
+        parameters: The parameters of the attack.
 
     Returns:
-        Shape (f, Q): for tensors a tensor of their type on their device, without a graph; else an
-        array, float32 for float32 and otherwise float64.
+        An array of shape (f, Q), float32 for float32 input and otherwise float64. For tensor
+        inputs, a detached tensor with the same dtype and device.
 
     Raises:
-        ConfigError: The attack needs more than vectors, such as data or a compressor, does not
-            work for these n and f, or an argument is malformed.
+        ConfigError: The attack needs more than vectors (such as data or a compressor), it does not
+            support this n and f, or an argument is invalid.
     """
     honest = to_array("honest_vectors", honest_vectors)
-    right = "must be (H, Q), with a row for each honest device"
-    require(honest.ndim == 2 and honest.size > 0, "shape of honest_vectors", honest.shape, right)
-    require(isinstance(f, Integral) and f >= 0, "f", f, "must be a whole number from 0 up")
-    part, known = _read(kind, int(f), parameters), HonestVectors(lambda: honest)
+    is_matrix = honest.ndim == 2 and honest.size > 0
+    require(is_matrix, "honest_vectors.shape", honest.shape, "must be (H, Q), one row per device")
+    require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
+    chosen, known = _read(kind, int(f), parameters), HonestVectors(lambda: honest)
     sent = np.empty((f, honest.shape[1]), honest.dtype)
     bases = np.broadcast_to(known.mean, sent.shape) if own is None else to_array("own", own)
-    require(bases.shape == sent.shape, "shape of own", bases.shape, f"must be {sent.shape}")
+    require(bases.shape == sent.shape, "own.shape", bases.shape, f"must be {sent.shape}")
     n, rng = len(honest) + f, np.random.default_rng(rng)
-    with error_context(f"{type(part).__name__}:"):
+    with error_context(f"the attack {type(chosen).__name__}"):
         if f:
-            _check(part, n, state is not None)
+            _check(chosen, n, state is not None)
         state = state or AttackState()
         for row, base in enumerate(bases):
             earlier = state.devices.get(row, {})
             view = cast("View", _LoopView(base, known, state.round, n - f + row, n, rng, earlier))
-            sent[row] = _vector(part(view), base.shape)
-            if isinstance(part, StatefulAttack):
-                state.devices[row] = part.next_state(view)
+            sent[row] = _vector(chosen(view), base.shape)
+            if isinstance(chosen, StatefulAttack):
+                state.devices[row] = chosen.next_state(view)
     state.round += 1
     return to_type_of(honest_vectors, sent)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _LoopView:
-    """The part of a `View` that exists outside of a run."""
+    """The subset of a `View` that exists outside of a run."""
 
     honest: NDArray[Any]
     honest_vectors: HonestVectors
@@ -115,15 +110,17 @@ class _LoopView:
     def __getattr__(self, name: str) -> NoReturn:
         if name not in View.__annotations__ and name != "coded_gradient":
             raise AttributeError(name)
-        raise ConfigError(f"uses view.{name}, which only a run has: must need vectors only")
+        raise ConfigError(f"uses view.{name}, which is available only in a run", code="conflict")
 
 
 def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[str, Any]) -> Attack:
-    # Not at the top: the package, which has the registry, imports this module.
+    # Imported here because the package, which holds the registry, imports this module.
     from comlad.attacks import ATTACKS
 
     if not isinstance(kind, str | Mapping):
-        require(not parameters, "parameters", parameters, "must be given to the attack's class")
+        if parameters:
+            message = f"pass {', '.join(parameters)} to {type(kind).__name__}, not to attack()"
+            raise ConfigError(message, key=next(iter(parameters)), code="conflict")
         return kind
     table = load_parts({**({"kind": kind} if isinstance(kind, str) else kind), **parameters})
     if "aggregator" in table:
@@ -131,20 +128,21 @@ def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[st
     return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
 
 
-def _check(part: Attack, n: int, has_state: bool) -> None:
-    if isinstance(part, PoisonsData):
-        raise ConfigError("changes data, not vectors: compute the gradients of such data instead")
-    is_omniscient = getattr(part, "uses_honest_vectors", False)
-    if isinstance(part, StatefulAttack) and not (has_state or is_omniscient):
-        raise ConfigError("state is missing: must be the same AttackState() in every step")
-    if isinstance(part, ChecksDevices):
-        part.check(n)
-    if isinstance(part, ReportsNoEffect) and (reason := part.no_effect(n, _MANY_ROUNDS)):
-        warnings.warn(f"{type(part).__name__} has no effect: {reason}", stacklevel=3)
+def _check(chosen: Attack, n: int, has_state: bool) -> None:
+    if isinstance(chosen, PoisonsData):
+        raise ConfigError("poisons data, not vectors; poison it in your own loop", code="conflict")
+    is_omniscient = getattr(chosen, "uses_honest_vectors", False)
+    if isinstance(chosen, StatefulAttack) and not (has_state or is_omniscient):
+        message = "keeps state between steps; pass the same AttackState() as `state` every time"
+        raise ConfigError(message, key="state", code="missing")
+    if isinstance(chosen, ChecksDevices):
+        chosen.check(n)
+    if isinstance(chosen, ReportsNoEffect) and (reason := chosen.no_effect(n, _MANY_ROUNDS)):
+        warnings.warn(f"{type(chosen).__name__} has no effect: {reason}", stacklevel=3)
 
 
 def _vector(message: Any, shape: tuple[int, ...]) -> Any:
     if np.shape(message) != shape:
         found = "nothing" if message is None else f"shape {np.shape(message)}"
-        raise ConfigError(f"sends {found}: must send a vector of shape {shape}")
+        raise ConfigError(f"sends {found}, but attack() requires shape {shape}", code="conflict")
     return message

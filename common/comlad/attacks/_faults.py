@@ -1,4 +1,4 @@
-"""Faults of devices and networks: crashes, stragglers, replayed messages and bit errors."""
+"""Device and network faults: crashes, stragglers, replayed messages and bit errors."""
 
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -13,13 +13,12 @@ from comlad.estimators import StateVectors
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """No reply from a given round on: a crash-stop fault.
+    """A crash-stop fault: the device stops replying from a given round on.
 
-    The device stays connected, so that over a network rounds last until the deadline: set
-    [devices] deadline_s to little more than honest devices need. In one process there is no
-    waiting.
+    The device stays connected, so every networked round lasts until the deadline. Set [devices]
+    deadline_s to slightly more than honest devices need. A single-process run does not wait.
 
-    The attacker must know: nothing.
+    Attacker knowledge: none.
 
     Args:
         since: The first round without a reply.
@@ -28,12 +27,11 @@ class Crash:
     since: int = 0
 
     def __post_init__(self) -> None:
-        require(self.since >= 0, "since", self.since, "must be a round, from 0 up")
+        require(self.since >= 0, "since", self.since, "must be at least 0")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.since < rounds:
-            return None
-        return f"since = {self.since}: must be one of the rounds 0 to {rounds - 1}"
+        reason = f"since = {self.since} is after the last round, which is {rounds - 1}"
+        return None if self.since < rounds else reason
 
     def __call__(self, view: View) -> NDArray[np.float64] | None:
         return None if view.round >= self.since else view.honest
@@ -41,21 +39,20 @@ class Crash:
 
 @dataclass(frozen=True, slots=True)
 class _DelayedAttack:
-    """An attack that uses an old array; its state contains those of the latest rounds, by round.
+    """An attack that uses a stale array; its state holds the recent arrays, keyed by round.
 
     Args:
-        delay: The age of the model or vector, in rounds.
+        delay: The staleness of the model or vector, in rounds.
     """
 
     delay: int = 1
 
     def __post_init__(self) -> None:
-        require(self.delay >= 1, "delay", self.delay, "must be at least 1 round")
+        require(self.delay >= 1, "delay", self.delay, "must be at least 1")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.delay < rounds:
-            return None
-        return f"delay = {self.delay}: must be below {rounds}, the number of rounds"
+        reason = f"delay = {self.delay} is too long for a run of {rounds} rounds"
+        return None if self.delay < rounds else reason
 
     def _state_with(self, view: View, array: NDArray[np.float64]) -> StateVectors:
         oldest = view.round - self.delay
@@ -65,11 +62,11 @@ class _DelayedAttack:
 
 @dataclass(frozen=True, slots=True)
 class Straggler(_DelayedAttack):
-    """The coded gradient of this round's task at the model of `delay` rounds ago.
+    """The coded gradient of the current task, computed at the model from `delay` rounds ago.
 
-    The device is honest in a round if it did not receive the model of `delay` rounds before.
+    The device behaves honestly if it did not receive that model.
 
-    The attacker must know: the models that it was sent.
+    Attacker knowledge: the models that it received.
     """
 
     def __call__(self, view: View) -> NDArray[np.float64]:
@@ -82,12 +79,12 @@ class Straggler(_DelayedAttack):
 
 @dataclass(frozen=True, slots=True)
 class Replay(_DelayedAttack):
-    """The device's own honest vector of `delay` rounds ago.
+    """The device's own honest vector from `delay` rounds ago.
 
-    It is a valid vector, but of another task at an old model. The device is honest in a round if
-    it did not take part in the one `delay` rounds before.
+    The vector is well-formed, but belongs to an earlier task and model. The device behaves honestly
+    if it did not participate in that round.
 
-    The attacker must know: its own honest vectors.
+    Attacker knowledge: its own honest vectors.
     """
 
     def __call__(self, view: View) -> NDArray[np.float64]:
@@ -99,25 +96,24 @@ class Replay(_DelayedAttack):
 
 @dataclass(frozen=True, slots=True)
 class BitFlip:
-    """The device's own honest vector with one bit flipped in its numbers.
+    """The device's own honest vector, with one bit flipped in each affected value.
 
-    As in Xie et al., arXiv 1802.10116. The sign bit with rate 1 gives the vector times −1, which
-    Gorbunov et al. (Byz-VR-MARINA, ICLR 2023) call bit flipping. "any" is a memory error: a flipped
-    bit of the exponent makes a number huge or tiny, sometimes infinite or NaN, and the server
-    rejects vectors with infinities or NaN.
+    Xie et al., arXiv 1802.10116. Flipping the sign bit at rate 1 negates the vector, which Gorbunov
+    et al. (Byz-VR-MARINA, ICLR 2023) call bit flipping. "any" models a memory error: a flipped
+    exponent bit makes a value huge, tiny or non-finite. The server rejects non-finite vectors.
 
-    The attacker must know: its own honest vector.
+    Attacker knowledge: its own honest vector.
 
     Args:
-        bit: "sign", or "any": one of all bits, drawn for each coordinate.
-        rate: The probability that a coordinate is changed.
+        bit: "sign" flips the sign bit; "any" flips a random bit of each affected value.
+        rate: The probability that a coordinate is affected.
     """
 
     bit: Literal["sign", "any"] = "sign"
     rate: float = 1.0
 
     def __post_init__(self) -> None:
-        require(0 < self.rate <= 1, "rate", self.rate, "must be above 0 and at most 1")
+        require(0 < self.rate <= 1, "rate", self.rate, "must be in (0, 1]")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         width = len(view.honest)

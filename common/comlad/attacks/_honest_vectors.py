@@ -10,20 +10,16 @@ from numpy.typing import NDArray
 
 T = TypeVar("T")
 
-# Numbers from which the mean is subtracted at a time, instead of a second copy of all vectors.
+# The number of values that are centered at a time, to avoid a second copy of all vectors.
 _BLOCK = 2**18
 
 
 class HonestVectors(NDArrayOperatorsMixin):
-    """The vectors c_1..c_H of the H honest devices of a round, before compression.
+    """The vectors c_1..c_H of the H honest devices in a round, sorted by device ID.
 
-    With [local] optimizer they are those after compression, which the rule gets.
-
-    Rows are in the order of the devices' ids. Each property is computed on first use, once for
-    all Byzantine devices of a process, and is read-only.
-
-    It also works as the array `vectors`: `honest[0]`, `2 * honest`, `honest.std(axis=0)`,
-    `np.median(honest, axis=0)`.
+    Each property is read-only, computed on first use, and shared by all Byzantine devices of a
+    process. The object also acts as the array `vectors`: `honest[0]`, `2 * honest`,
+    `honest.std(axis=0)` and `np.median(honest, axis=0)` all work.
 
     Args:
         compute: Returns the vectors, float64 or float32, shape (H, width).
@@ -59,9 +55,9 @@ class HonestVectors(NDArrayOperatorsMixin):
         return getattr(self.vectors, name)
 
     def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
-        """Call `compute` once per round and key, and return its result to all Byzantine devices.
+        """Call `compute` once per round and key, and share the result among the attackers.
 
-        The result may depend on these vectors and the key only.
+        The result must depend only on these vectors and the key.
         """
         if key not in self._cache:
             self._cache[key] = compute()
@@ -74,23 +70,22 @@ class HonestVectors(NDArrayOperatorsMixin):
         return _read_only(self._compute())
 
     def vector(self, row: int) -> NDArray[np.float64]:
-        """The vector in a row, shape (width,)."""
         vector: NDArray[np.float64] = self.vectors[row]
         return vector
 
     @cached_property
     def mean(self) -> NDArray[np.float64]:
-        """M = Σ_j c_j / H, shape (width,); called, it is the array's method: `mean(axis=0)`."""
+        """M = Σ_j c_j / H, shape (width,); also callable like an array's `mean(axis=0)`."""
         mean = _read_only(self.vectors.mean(axis=0)).view(_Mean)
         mean.of = self.vectors
         return mean
 
     @cached_property
     def deviation(self) -> NDArray[np.float64]:
-        """σ = √(Σ_j (c_j − M)² / (H − 1)), coordinate by coordinate, shape (width,)."""
+        """The coordinate-wise standard deviation σ = √(Σ_j (c_j − M)² / (H − 1))."""
         squares = np.empty_like(self.mean, subok=False)
-        for columns, centred in self._centred():
-            squares[columns] = (centred**2).sum(axis=0)
+        for columns, centered in self._centered():
+            squares[columns] = (centered**2).sum(axis=0)
         return _read_only(np.sqrt(squares / max(len(self.vectors) - 1, 1)))
 
     @cached_property
@@ -98,16 +93,16 @@ class HonestVectors(NDArrayOperatorsMixin):
         """⟨c_i − M, c_j − M⟩, shape (H, H)."""
         count = len(self.vectors)
         gram = np.zeros((count, count))
-        for _, centred in self._centred():
-            gram += centred @ centred.T
+        for _, centered in self._centered():
+            gram += centered @ centered.T
         return _read_only(gram)
 
     @cached_property
     def squared_distances(self) -> NDArray[np.float64]:
         """‖c_j − M‖², shape (H,)."""
         squares = np.zeros(len(self.vectors))
-        for _, centred in self._centred():
-            squares += (centred**2).sum(axis=1)
+        for _, centered in self._centered():
+            squares += (centered**2).sum(axis=1)
         return _read_only(squares)
 
     @cached_property
@@ -118,18 +113,18 @@ class HonestVectors(NDArrayOperatorsMixin):
     def project(self, direction: NDArray[np.float64]) -> NDArray[np.float64]:
         """⟨c_j − M, direction⟩, shape (H,)."""
         products = np.zeros(len(self.vectors))
-        for columns, centred in self._centred():
-            products += centred @ direction[columns]
+        for columns, centered in self._centered():
+            products += centered @ direction[columns]
         return products
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
         """Σ_j weights_j (c_j − M), shape (width,)."""
         result = np.empty_like(self.mean, subok=False)
-        for columns, centred in self._centred():
-            result[columns] = weights @ centred
+        for columns, centered in self._centered():
+            result[columns] = weights @ centered
         return result
 
-    def _centred(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
+    def _centered(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
         """The matrix of c_j − M, a block of columns at a time."""
         count, width = self.vectors.shape
         step = max(1, _BLOCK // count)
@@ -139,7 +134,7 @@ class HonestVectors(NDArrayOperatorsMixin):
 
 
 class _Mean(np.ndarray):
-    """A mean that can be called like the method `mean` of the matrix that it is of."""
+    """A mean vector that can also be called like the `mean` method of its matrix."""
 
     of: NDArray[np.float64]
 
@@ -152,7 +147,7 @@ class _Mean(np.ndarray):
 
 
 def unit(vector: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The vector scaled to length 1, unless it is 0."""
+    """The vector scaled to norm 1; a zero vector is returned unchanged."""
     norm = np.sqrt(vector @ vector)
     return vector / norm if norm > 0 else vector
 

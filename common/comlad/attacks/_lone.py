@@ -1,7 +1,7 @@
-"""An attack on sparse messages: send where no honest device does."""
+"""An attack on sparse updates that targets the coordinates no honest device sends."""
 
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,37 +14,30 @@ from comlad.estimators import StateVectors
 _DIRECTION = "direction"  # h
 
 
-class _Sent(NamedTuple):
-    """The coordinates that any honest message has, and the median norm of these messages."""
-
-    is_sent: NDArray[np.bool_]
-    norm: float
-
-
 @dataclass(frozen=True, slots=True)
 class Lone:
     """Undo earlier progress in the coordinates that no honest device sends (comlad's own attack).
 
-    With top-k most coordinates have no honest sender in a round, so that Byzantine devices alone
-    decide there. They send −h in these, where h ← β h + the mean of the honest vectors. The
-    message has the median honest norm, so that clipping does not see it. If devices do not choose
-    their coordinates, that norm goes into the few in which h is largest.
+    With top-k, most coordinates have no honest sender in a round, so the attackers alone determine
+    them. There they send −h, where h ← µ h + M and M is the honest mean. The message is scaled to
+    the median honest norm, so clipping does not affect it. If devices cannot choose their
+    coordinates, the attack concentrates that norm on the coordinates where |h| is largest.
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
 
     Args:
-        beta: β.
-        share: The fraction of the coordinates that are used if devices do not choose them.
+        momentum: µ, the weight of the previous h.
+        share: The fraction of the coordinates to attack if devices cannot choose them.
     """
 
-    beta: float = 0.9
+    momentum: float = 0.9
     share: float = 0.05
 
     uses_honest_vectors: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        require(0 <= self.beta < 1, "beta", self.beta, "must be from 0 up and below 1")
-        require(0 < self.share <= 1, "share", self.share, "must be above 0 and at most 1")
+        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
+        require(0 < self.share <= 1, "share", self.share, "must be in (0, 1]")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         is_sent, norm = _honest_messages(view)
@@ -55,16 +48,18 @@ class Lone:
             vector[sizes < np.partition(sizes, -count)[-count]] = 0
         else:
             vector[is_sent] = 0
-        length = float(np.linalg.norm(view.compress(vector).values))
-        return vector * (norm / length) if length > 0 else vector
+        sent_norm = float(np.linalg.norm(view.compress(vector).values))
+        return vector * (norm / sent_norm) if sent_norm > 0 else vector
 
     def next_state(self, view: View) -> StateVectors:
-        return {_DIRECTION: self.beta * view.state.get(_DIRECTION, 0.0) + view.honest_vectors.mean}
+        previous = view.state.get(_DIRECTION, 0.0)
+        return {_DIRECTION: self.momentum * previous + view.honest_vectors.mean}
 
 
-def _honest_messages(view: View) -> _Sent:
+def _honest_messages(view: View) -> tuple[NDArray[np.bool_], float]:
+    """A mask of the coordinates that any honest device sends, and the median message norm."""
     is_sent, norms = np.zeros(len(view.honest), bool), []
     for payload in map(view.compress, view.honest_vectors):
         is_sent[slice(None) if payload.indices is None else payload.indices] = True
         norms.append(np.linalg.norm(payload.values))
-    return _Sent(is_sent, float(np.median(norms)))
+    return is_sent, float(np.median(norms))

@@ -14,18 +14,18 @@ from comlad.estimators import StateVectors
 
 @dataclass(frozen=True, slots=True)
 class Mimic:
-    """Mimic: all Byzantine devices copy the same honest device, whose data then weighs more.
+    """Mimic: all Byzantine devices copy one honest device, which over-weights that device's data.
 
-    Karimireddy, He and Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via
-    Bucketing", ICLR 2022, Section 3.2. They copy the vector c_j with the largest ⟨z, c_j⟩,
-    where z is the direction in which the honest vectors vary most. In round t = 0, 1, … of
-    the warm-up µ ← (t µ + M)/(t + 1) and z ← t z + v/‖v‖, normalised, with M the honest mean
-    and v = Σ_j (c_j − µ)⟨c_j − µ, z⟩; at first z = c_j − M for the c_j farthest from M.
+    Karimireddy, He and Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing",
+    ICLR 2022, Section 3.2. The attackers copy the vector c_j with the largest ⟨z, c_j⟩, where z is
+    the direction in which the honest vectors vary most. Warmup round t = 0, 1, … sets µ ← (t
+    µ + M)/(t + 1) and z ← t z + v/‖v‖, and then normalizes z. Here M is the honest mean and
+    v = Σ_j (c_j − µ)⟨c_j − µ, z⟩. Initially, z = c_j − M for the c_j farthest from M.
 
-    The paper copies one and the same device after the warm-up. Here the choice is made anew in
-    each round, since a device has other data in each round unless its task is fixed.
+    After the warmup, the paper always copies the same device. We choose again in every round,
+    because a device's data changes between rounds unless tasks are fixed.
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
 
     Args:
         warmup: The number of rounds in which z is learned.
@@ -36,7 +36,7 @@ class Mimic:
     uses_honest_vectors: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        require(self.warmup >= 1, "warmup", self.warmup, "must be at least 1 round")
+        require(self.warmup >= 1, "warmup", self.warmup, "must be at least 1")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         z = self.next_state(view)["direction"]
@@ -45,7 +45,7 @@ class Mimic:
         return honest.vector(row)
 
     def next_state(self, view: View) -> StateVectors:
-        # By identity: all Byzantine devices of a process share one state.
+        # Keyed by identity, because all Byzantine devices of a process share one state.
         key = (self, "state", id(view.state.get("direction")))
         return view.honest_vectors.cached(key, lambda: self._learn(view.honest_vectors, view.state))
 

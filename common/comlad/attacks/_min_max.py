@@ -1,4 +1,4 @@
-"""Min-max and min-sum: the largest deviation from the mean that distances do not reveal."""
+"""Min-max and min-sum: the largest perturbation of the mean that distances do not reveal."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.attacks._honest_vectors import HonestVectors
+from comlad.attacks._honest_vectors import HonestVectors, unit
 from comlad.attacks._protocol import View
 from comlad.config import require
 
@@ -17,19 +17,18 @@ _PRECISION = 1e-5
 
 @dataclass(frozen=True, slots=True)
 class MinMax:
-    """Min-max: no farther from any honest vector than the two farthest honest ones are apart.
+    """Min-max: the largest perturbation that stays within the diameter of the honest vectors.
 
-    Shejwalkar and Houmansadr, "Manipulating the Byzantine", NDSS 2021, Section IV:
-    m = M + γ p with the largest γ for which max_i ‖m − c_i‖ ≤ max_{i,j} ‖c_i − c_j‖, where
-    c_i are the honest vectors, M is their mean and σ their standard deviation.
+    Shejwalkar and Houmansadr, "Manipulating the Byzantine", NDSS 2021, Section IV. The attack sends
+    m = M + γ p with the largest γ for which max_i ‖m − c_i‖ ≤ max_{i,j} ‖c_i − c_j‖. The c_i are
+    the honest vectors, M is their mean and σ is their standard deviation.
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
 
     Args:
         direction: p: "std" for −σ, "unit" for −M/‖M‖, "sign" for −sign(M).
-        start: The first γ of the paper's Algorithm 1, a search that cannot find a γ above twice
-            that (10 in the released code). Default: no search; the largest γ is computed
-            exactly.
+        start: The initial γ for the search in the paper's Algorithm 1 (10 in the released code),
+            which finds at most twice this value. By default, γ is computed exactly.
     """
 
     direction: Literal["std", "unit", "sign"] = "std"
@@ -57,49 +56,48 @@ class MinMax:
             return -honest.deviation
         if self.direction == "sign":
             return -np.sign(honest.mean)
-        norm = np.sqrt(honest.mean @ honest.mean)
-        return -honest.mean / norm if norm > 0 else honest.mean
+        return -unit(honest.mean)
 
     def _bound(
         self, honest: HonestVectors, p: NDArray[np.float64]
     ) -> tuple[float, Callable[[float], bool]]:
-        """The largest allowed γ, and a test whether a γ is allowed."""
+        """The largest allowed γ, and a predicate that tests a given γ."""
         # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
-        squares, along, length = honest.gram.diagonal(), honest.project(p), float(p @ p)
+        squares, along, p_squared = honest.gram.diagonal(), honest.project(p), float(p @ p)
         largest = (squares[:, None] + squares - 2 * honest.gram).max()
-        roots = along + np.sqrt(along**2 + length * np.maximum(largest - squares, 0))
-        return float(roots.min()) / length, lambda gamma: bool(
-            (squares - 2 * gamma * along + gamma * gamma * length).max() <= largest
+        roots = along + np.sqrt(along**2 + p_squared * np.maximum(largest - squares, 0))
+        return float(roots.min()) / p_squared, lambda gamma: bool(
+            (squares - 2 * gamma * along + gamma * gamma * p_squared).max() <= largest
         )
 
 
 @dataclass(frozen=True, slots=True)
 class MinSum(MinMax):
-    """Min-sum: the sum of squared distances to the honest vectors is at most that of one of them.
+    """Min-sum: the largest perturbation whose total squared distance looks honest.
 
     Like `min-max`, but with the largest γ for which Σ_i ‖m − c_i‖² ≤ max_i Σ_j ‖c_i − c_j‖².
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
     """
 
     def _bound(
         self, honest: HonestVectors, p: NDArray[np.float64]
     ) -> tuple[float, Callable[[float], bool]]:
-        # Both sides are Σ_i ‖c_i − M‖² plus H times: γ²‖p‖², and max_i ‖c_i − M‖².
-        largest, length = honest.squared_distances.max(), float(p @ p)
-        return float(np.sqrt(largest / length)), lambda gamma: bool(
-            gamma * gamma * length <= largest
+        # After subtracting Σ_i ‖c_i − M‖² and dividing by H, this is γ²‖p‖² ≤ max_i ‖c_i − M‖².
+        largest, p_squared = honest.squared_distances.max(), float(p @ p)
+        return float(np.sqrt(largest / p_squared)), lambda gamma: bool(
+            gamma * gamma * p_squared <= largest
         )
 
 
 def _search(is_allowed: Callable[[float], bool], start: float) -> float:
-    """Algorithm 1 of the paper: the last γ that was allowed; 0 if none was.
+    """Run Algorithm 1 of the paper, and return the last allowed γ, or 0 if there is none.
 
-    A γ whose square is infinite must not be: write γ * γ, as γ ** 2 of a float raises.
+    `is_allowed` must square γ as γ * γ, because γ ** 2 raises on overflow.
     """
     gamma = step = start
     best = 0.0
-    while step > _PRECISION:  # not |best − γ| as in the paper, which rounding can keep above it
+    while step > _PRECISION:  # the paper tests |best − γ|, which rounding can keep too large
         step /= 2
         with np.errstate(over="ignore", invalid="ignore"):
             allowed = is_allowed(gamma)

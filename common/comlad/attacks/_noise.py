@@ -14,7 +14,7 @@ from comlad.config import require
 class Zero:
     """The zero vector, as from a device that does not compute anything.
 
-    The attacker must know: nothing.
+    Attacker knowledge: none.
     """
 
     def __call__(self, view: View) -> NDArray[np.float64]:
@@ -23,12 +23,12 @@ class Zero:
 
 @dataclass(frozen=True, slots=True)
 class Constant:
-    """The same number in every coordinate (released code of DRACO, Chen et al., ICML 2018).
+    """The same value in every coordinate (released code of DRACO, Chen et al., ICML 2018).
 
-    The attacker must know: nothing.
+    Attacker knowledge: none.
 
     Args:
-        value: The number.
+        value: The value to send.
     """
 
     value: float = -100.0
@@ -44,10 +44,10 @@ class Constant:
 class NonFinite:
     """NaN or infinity in every coordinate, which the server rejects.
 
-    The attacker must know: nothing.
+    Attacker knowledge: none.
 
     Args:
-        value: The value.
+        value: The value to send.
     """
 
     value: Literal["nan", "inf", "-inf"] = "nan"
@@ -60,14 +60,14 @@ class NonFinite:
 class Gaussian:
     """Gaussian noise, alone or added to the honest vector (Blanchard et al., NeurIPS 2017).
 
-    N(0, σ²I), or own + N(0, σ²I). Each Byzantine device draws its own noise.
+    Each Byzantine device draws its own noise from N(0, σ²I).
 
-    The attacker must know: its own honest vector; nothing if σ is absolute and around zero.
+    Attacker knowledge: its own honest vector; none if σ is absolute and the center is zero.
 
     Args:
-        deviation: σ; if `relative` in units of the own vector's root mean square ‖own‖/√width.
-        around: The centre of the noise: "zero" or the "own" vector.
-        relative: Whether σ is proportional to the length of the own vector.
+        deviation: The standard deviation σ.
+        around: The center of the noise: "zero" or the device's "own" honest vector.
+        relative: If true, σ is in units of the honest vector's root mean square.
     """
 
     deviation: float = 10.0
@@ -75,13 +75,12 @@ class Gaussian:
     relative: bool = True
 
     def __post_init__(self) -> None:
-        right = "must be a finite number from 0 up"
-        require(0 <= self.deviation < np.inf, "deviation", self.deviation, right)
+        require(0 <= self.deviation < np.inf, "deviation", self.deviation, "must be in [0, inf)")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.deviation > 0 or self.around == "zero":
             return None
-        return "deviation = 0 around the device's own vector: must be above 0"
+        return "deviation = 0 sends the honest vector; use a positive value"
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         own = view.honest

@@ -1,4 +1,4 @@
-"""ALIE and IPM with the factor that is worst for the server's aggregation rule."""
+"""ALIE and IPM with the factor that does the most damage to the server's aggregator."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -14,21 +14,21 @@ from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._protocol import View
 from comlad.config import error_context, require
 
-# Of ByzFL's line search.
+# The constants of ByzFL's line search.
 _FIRST_STEP, _CONTRACTION = 10.0, 0.8
 
 
 @dataclass(frozen=True, slots=True)
 class _OptimalAttack(ABC):
-    """Line search for the factor τ that moves the server's aggregate farthest from the honest mean.
+    """A line search for the factor τ that moves the aggregate farthest from the honest mean.
 
     Args:
-        aggregator: The server's rule, a table like [aggregator]; default in an experiment file:
-            that table.
-        f: The number of Byzantine devices; default in an experiment file: that of [devices].
-        tolerate: The number of Byzantine devices that the rule assumes; default: f, and in an
-            experiment file that of [devices].
-        evaluations: How many τ are tried.
+        aggregator: The aggregator to attack, as a table (default in an experiment file:
+            [aggregator]).
+        f: The number of Byzantine devices (default in an experiment file: the number in the run).
+        tolerate: The number of Byzantine devices that the aggregator expects (default: f, or in an
+            experiment file [devices] tolerate).
+        evaluations: The number of values of τ to try.
     """
 
     aggregator: Aggregation
@@ -54,9 +54,9 @@ class _OptimalAttack(ABC):
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.f == 0:
-            return "f = 0: the rule is tried without a Byzantine vector; must be at least 1"
+            return "f = 0 searches without any Byzantine vector; use at least 1"
         if self.evaluations == 1:
-            return "evaluations = 1: only the factor 0 is tried; must be at least 2"
+            return "evaluations = 1 tries only the factor 0; use at least 2"
         return None
 
     def __call__(self, view: View) -> NDArray[np.float64]:
@@ -68,26 +68,25 @@ class _OptimalAttack(ABC):
 
     def _worst(self, view: View) -> NDArray[np.float64]:
         honest = view.honest_vectors
-        effect = rule_effect(view, self.aggregator, self.f, self._tolerated)
+        effect = aggregator_effect(view, self.aggregator, self.f, self._tolerated)
 
         def error(tau: float) -> float:
             difference = effect(self.vector(honest, tau))
             return float(difference @ difference)
 
-        return self.vector(honest, maximise(error, self.evaluations))
+        return self.vector(honest, maximize(error, self.evaluations))
 
 
 @dataclass(frozen=True, slots=True)
 class OptimalALittleIsEnough(_OptimalAttack):
-    """Optimal ALIE: M + τ σ with the τ that is worst for the server's rule.
+    """Optimal ALIE: M + τ σ with the τ that does the most damage to the server's aggregator.
 
-    Opt-ALIE of the ByzFL library, after Allouah et al., AISTATS 2023. A line search over τ ≥ 0
-    maximises ‖A(the honest vectors and f times M + τ σ) − M‖, where A is the rule, M the mean
-    and σ the standard deviation of the honest vectors. The search ignores compression and the
-    state of rules that have one.
+    Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
+    and standard deviation of the honest vectors. A line search over τ ≥ 0 maximizes the distance
+    between M and the aggregate of the honest vectors and f copies of M + τ σ. The search ignores
+    compression and any state of the aggregator.
 
-    The attacker must know: the vectors of all honest devices, and the server's rule with the
-    f that it assumes.
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
 
     Args:
         direction: "plus" for M + τ σ, "minus" for M − τ σ.
@@ -101,23 +100,22 @@ class OptimalALittleIsEnough(_OptimalAttack):
 
 @dataclass(frozen=True, slots=True)
 class OptimalInnerProductManipulation(_OptimalAttack):
-    """Optimal IPM: −τ M with the τ that is worst for the server's rule.
+    """Optimal IPM: −τ M with the τ that does the most damage to the server's aggregator.
 
-    Opt-IPM of the ByzFL library, after Allouah et al., AISTATS 2023: the search of `opt-alie`,
-    with −τ M in place of M + τ σ.
+    Opt-IPM from the ByzFL library, following Allouah et al., AISTATS 2023. It runs the search of
+    `opt-alie` with −τ M in place of M + τ σ.
 
-    The attacker must know: the vectors of all honest devices, and the server's rule with the
-    f that it assumes.
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
     """
 
     def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
         return -tau * honest.mean
 
 
-def rule_effect(
+def aggregator_effect(
     view: View, aggregator: Aggregation, f: int, tolerate: int
 ) -> Callable[[NDArray[np.float64]], NDArray[np.float64]]:
-    """The function that gives aggregate − M if all f Byzantine devices send its argument."""
+    """Return a function that maps the attackers' common vector to aggregate − M."""
     honest = view.honest_vectors
     count, width = honest.vectors.shape
     rows = np.empty((count + f, width))
@@ -131,11 +129,11 @@ def rule_effect(
     return effect
 
 
-def maximise(function: Callable[[float], float], evaluations: int) -> float:
-    """Approximate the argmax of a function on [0, ∞), by ByzFL's line search.
+def maximize(function: Callable[[float], float], evaluations: int) -> float:
+    """Approximate the argmax of a function on [0, ∞) with ByzFL's line search.
 
-    It starts at 0 and goes on by 10, 20, 40, … while the value grows. Then it tries one step
-    beyond the best point so far, each step 0.8 times the one before.
+    The search starts at 0 and takes steps of 10, 20, 40, … while the value increases. After that it
+    keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
     """
     best, step, growing = 0.0, _FIRST_STEP, True
     value = function(best)

@@ -1,4 +1,4 @@
-"""The interface of attacks: what a Byzantine device knows in a round, and what it returns."""
+"""The interface of attacks: the inputs and the output of a Byzantine device in a round."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,38 +19,31 @@ from comlad.problems import FiniteSumObjective, Objective
 
 @dataclass(frozen=True, eq=False)
 class View:
-    """The knowledge of a Byzantine device in a round.
+    """The information that is available to a Byzantine device in a round.
 
-    `width` is the length of a coded gradient: Q, or 2Q for complex codes.
+    `width` is the size of a coded gradient: Q, or 2Q for complex codes.
 
     Args:
-        honest: The vector that the device would send if it were honest, before compression, shape
-            (width,): its coded gradient, or its momentum with an estimator such as Byz-DM21.
-        round: t.
-        device: The id of the device.
-        device_count: N, the Byzantine devices included.
+        honest: The uncompressed vector that the device would send if it were honest, shape
+            (width,). This is its coded gradient, or its momentum with an estimator such as
+            Byz-DM21.
+        device_count: N, including the Byzantine devices.
         task: T_i, the device's row of the task matrix.
-        subsets: The subsets of its task, shape (d,).
+        subsets: The data subsets of its task, shape (d,).
         model: x_t, shape (Q,).
-        permutation: p_t, shape (N,); None if the device is sent only its own subsets and does
-            not know the secrets of the run.
-        objective: The functions f_1..f_N, for certain only those of the device's own subsets: with
-            fixed tasks the server sends no other data. With [local] steps, its gradients are what
-            honest devices send in their place.
-        coding: The gradient code.
+        permutation: p_t, shape (N,); None if the device receives only its own subsets and does not
+            know the run's seed.
+        objective: The functions f_1..f_N. With fixed tasks, it may contain only the device's own
+            subsets. With [local] steps, its "gradients" are the honest local updates.
         compressor: The compressor of the device's honest message in this round.
-        compress: Compresses a vector with the random draws of the device's honest message; they
-            are the same in every call.
-        generator: Creates `rng`, when it is first used.
-        honest_vectors: The vectors of all honest devices. Only an attack that `UsesHonestVectors`
-            may use them.
-        state: What `next_state` returned in the last round that reached this device; empty at
-            first.
-        samples: The device's minibatch, as positions of samples: an array for each of its
-            subsets, with a row for each of several local steps. None: all samples.
-        load_objective: Returns the objective with the data of all subsets; None: `objective` has
-            them.
-        participants: How many devices take part in a round; None: all.
+        compress: Compresses a vector with the same random draws as the honest message.
+        generator: Creates `rng` on first use.
+        honest_vectors: The vectors of all honest devices; requires `uses_honest_vectors = True`.
+        state: The most recent result of `next_state` for this device; initially empty.
+        samples: The sample indices of the device's minibatch: one array per subset, with one row
+            per local step. None means all samples.
+        load_objective: Loads the objective with all subsets; None if `objective` has them all.
+        participants: The number of devices that participate in a round; None means all.
     """
 
     honest: NDArray[np.float64]
@@ -86,21 +79,23 @@ class View:
         """Compute the coded gradient of a task, shape (width,), from its d gradients.
 
         Args:
-            task: The row of the task matrix. For the device's own task only the samples of its
-                minibatch are used, for others all.
-            model: The model at which the gradients are computed; default: x_t.
+            task: A row of the task matrix. The device's own task uses its minibatch; other tasks
+                use all samples.
+            model: The model at which the gradients are computed (default: x_t).
             weights: A factor for each of the d gradients, shape (d,).
 
         Raises:
-            ConfigError: The task is another device's, and its subsets or their data are unknown.
+            ConfigError: The task belongs to another device, and its subsets are unknown.
         """
         tasks = np.array([task], np.intp)
         subsets, objective = self.subsets, self.objective
         if task != self.task:
             if self.permutation is None:
                 raise ConfigError(
-                    "[attack]: needs the subsets of other devices, which [downlink] permutation = "
-                    '"own" does not send; give comlad-byzantine --experiment FILE'
+                    "the attack needs other devices' subsets, which are not sent with [downlink] "
+                    'permutation = "own"; start comlad-byzantine with --experiment FILE',
+                    key="--experiment",
+                    code="missing",
                 )
             (subsets,) = self.coding.subsets(tasks, self.permutation)
             if self.load_objective is not None:
@@ -122,16 +117,16 @@ class Attack(Protocol):
     """A configured attack: a frozen dataclass whose fields are its parameters."""
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:
-        """The message of a Byzantine device; must not change the arrays of `view`.
+        """Return the message of a Byzantine device, without modifying the arrays of `view`.
 
-        A vector of shape (width,) replaces `view.honest` and is compressed in the same way. The
-        bytes of a payload are sent. None: no reply; the server waits for it until the deadline.
+        A vector of shape (width,) replaces `view.honest` and is compressed in the same way. A
+        payload is sent as it is. None sends no reply, so the server waits until the deadline.
         """
 
 
 @runtime_checkable
 class ChecksDevices(Protocol):
-    """An attack that does not work with every number of devices."""
+    """An attack that supports only some numbers of devices."""
 
     def check(self, devices: int) -> None:
         """Raise ConfigError if the attack does not work with N = `devices`."""
@@ -139,22 +134,19 @@ class ChecksDevices(Protocol):
 
 @runtime_checkable
 class ReportsNoEffect(Protocol):
-    """An attack that has no effect with some parameters, of which the user is warned."""
+    """An attack that warns the user if its parameters make it ineffective."""
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        """The reason, with the parameter, its value and a better one; None if it has an effect."""
+        """The ineffective parameter and a better value; None if the attack has an effect."""
 
 
 @runtime_checkable
 class ScalesOwnVector(Protocol):
-    """An attack that multiplies the device's own honest vector by a number.
-
-    It needs no `View`, and only the coordinates that the device sends.
-    """
+    """An attack that only scales the device's own honest vector, and so needs no `View`."""
 
     @property
     def own_factor(self) -> float | None:
-        """The number; None if the attack sends something else with these parameters."""
+        """The scale factor; None if these parameters make the attack send something else."""
 
 
 @runtime_checkable
@@ -171,12 +163,12 @@ class UsesHonestVectors(Protocol):
 
     @property
     def uses_honest_vectors(self) -> bool:
-        """False if it does not need them with these parameters."""
+        """False if the attack does not need them with these parameters."""
 
 
 @runtime_checkable
 class PoisonsData(Protocol):
-    """Data poisoning: honest computations on changed data."""
+    """Data poisoning: honest computation on modified data."""
 
     def poisoned(self, objective: Objective) -> Objective:
-        """The objective on the changed data."""
+        """The objective on the modified data."""

@@ -1,4 +1,4 @@
-"""Payloads of quantizers with a false range."""
+"""An attack that inflates the range of a quantized message."""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,35 +14,31 @@ from comlad.errors import MessageError
 
 @dataclass(frozen=True, slots=True)
 class QuantizerRange:
-    """The honest quantized message with a range that is too large.
+    """The honest quantized message with an inflated range.
 
-    A quantized vector is sent as a small code for each coordinate and the range of the codes:
-    [a, b] for two levels (LAD, Section V), the norm for QSGD, the scale for signs and ternary
-    values. The codes stay honest and the range is multiplied by a factor, and so is the decoded
-    vector. With a compressor that sends no range, the largest coordinate of the vector is
-    multiplied before compression. If the range is fixed in the experiment, the server rejects
-    the message.
+    A quantized vector consists of a small code per coordinate and a range: [a, b] for two levels
+    (LAD, Section V), the norm for QSGD, or the scale for signs and ternary values. The attack keeps
+    the honest codes and multiplies the range, which scales the decoded vector. If the compressor
+    sends no range, the attack multiplies the largest coordinate before compression instead. If the
+    experiment fixes the range, the server rejects the message.
 
-    The attacker must know: its own honest vector.
+    Attacker knowledge: its own honest vector.
 
     Args:
-        factor: The factor, at least 1.
+        factor: The multiplier, at least 1.
     """
 
     factor: float = 1000.0
 
     def __post_init__(self) -> None:
-        right = "must be a finite number from 1 up"
-        require(1 <= self.factor < np.inf, "factor", self.factor, right)
+        require(1 <= self.factor < np.inf, "factor", self.factor, "must be finite and at least 1")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.factor > 1:
-            return None
-        return "factor = 1: the honest vector is sent; must be above 1, for example 1000"
+        return None if self.factor > 1 else "factor = 1 sends the honest vector; try factor = 1000"
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload:
         quantizer = chain_stages(view.compressor)[-1]
-        if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the length
+        if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
             return view.compress(self.factor * view.honest)
         if not (count := getattr(quantizer, "scale_count", 0)):
             vector = view.honest.copy()
@@ -52,6 +48,6 @@ class QuantizerRange:
         scales = self.factor * np.frombuffer(payload.value_bytes, "<f8", count)
         data = scales.astype("<f8").tobytes() + payload.value_bytes[scales.nbytes :]
         values = payload.values
-        with suppress(MessageError):  # then the server rejects it, and its values do not matter
+        with suppress(MessageError):  # the server will reject it, so the values do not matter
             values = quantizer.read(data, b"", len(values), None).values
         return replace(payload, values=values, value_bytes=data)

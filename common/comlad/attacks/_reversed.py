@@ -1,4 +1,4 @@
-"""Attacks that reverse the gradient: negative multiples of an honest vector or of their mean."""
+"""Attacks that send a negative multiple of an honest vector or of the honest mean."""
 
 import math
 from dataclasses import dataclass
@@ -10,25 +10,25 @@ from numpy.typing import NDArray
 from comlad.attacks._protocol import View
 from comlad.config import require
 
-# Keeps a vector shorter than an honest one after rounding to float32.
-_SHORTER = 1 - 1e-6
+# Keeps the attack's norm below an honest norm even after rounding to float32.
+_MARGIN = 1 - 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class SignFlip:
     """An honest vector times a negative factor (LAD, Section VII).
 
-    The vector is the device's own in LAD and in Gorbunov et al. (Byz-VR-MARINA, ICLR 2023,
-    factor −1, there called bit flipping), the mean of the honest vectors in the ByzFL library
-    (−1), and a random honest vector in the released code of Byz-DM21 (−1).
+    LAD flips the device's own vector, as do Gorbunov et al. (Byz-VR-MARINA, ICLR 2023), who call it
+    bit flipping. ByzFL flips the honest mean, and the released code of Byz-DM21 flips a random
+    honest vector. All but LAD use the factor −1.
 
-    The attacker must know: its own honest vector; for "mean" and "random" the vectors of all
+    Attacker knowledge: its own honest vector; for "mean" and "random", the vectors of all
     honest devices.
 
     Args:
-        factor: The factor.
-        target: The vector: "own", "mean", or "random", which each Byzantine device draws for
-            itself.
+        factor: The multiplier.
+        target: The vector to flip: "own", "mean" or "random". Each attacker draws its own random
+            vector.
     """
 
     factor: float = -2.0
@@ -38,10 +38,7 @@ class SignFlip:
         require(np.isfinite(self.factor), "factor", self.factor, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.factor != 1:
-            return None
-        vector = "the mean of the honest vectors" if self.target == "mean" else "an honest vector"
-        return f"factor = 1: {vector} is sent; must be below 0, for example -2"
+        return None if self.factor != 1 else "factor = 1 flips nothing; try factor = -2"
 
     @property
     def uses_honest_vectors(self) -> bool:
@@ -64,9 +61,9 @@ class SignFlip:
 class GradientAscent:
     """The device's own honest vector times −c (reversed gradient).
 
-    c = 100 in the released code of DRACO (Chen et al., ICML 2018).
+    The released code of DRACO (Chen et al., ICML 2018) uses c = 100.
 
-    The attacker must know: its own honest vector.
+    Attacker knowledge: its own honest vector.
 
     Args:
         factor: c, at least 1.
@@ -75,8 +72,7 @@ class GradientAscent:
     factor: float = 1.0
 
     def __post_init__(self) -> None:
-        right = "must be a finite number from 1 up"
-        require(1 <= self.factor < np.inf, "factor", self.factor, right)
+        require(1 <= self.factor < np.inf, "factor", self.factor, "must be finite and at least 1")
 
     @property
     def own_factor(self) -> float:
@@ -90,15 +86,15 @@ class GradientAscent:
 class InnerProductManipulation:
     """Inner product manipulation (IPM): −ε times the mean of the honest vectors.
 
-    Xie, Koyejo and Gupta, "Fall of Empires", UAI 2019, arXiv 1903.03936. The inner product of
-    the aggregate with the honest mean is to become negative. A small ε stays close to the
-    honest vectors, which deceives robust rules. The plain mean is reversed if ε f > n − f,
-    with f Byzantine devices of n.
+    Xie, Koyejo and Gupta, "Fall of Empires", UAI 2019, arXiv 1903.03936. The goal is a negative
+    inner product between the aggregate and the honest mean. A small ε stays close to the honest
+    vectors and so evades robust aggregators. With f of n devices, the attack reverses the plain
+    mean if ε f > n − f.
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
 
     Args:
-        epsilon: ε.
+        epsilon: ε, the strength of the attack.
     """
 
     epsilon: float = 0.1
@@ -109,9 +105,7 @@ class InnerProductManipulation:
         require(np.isfinite(self.epsilon), "epsilon", self.epsilon, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.epsilon != -1:
-            return None
-        return "epsilon = -1: the mean of the honest vectors is sent; must be above 0"
+        return None if self.epsilon != -1 else "epsilon = -1 sends the honest mean; try 0.1"
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         return -self.epsilon * view.honest_vectors.mean
@@ -121,13 +115,13 @@ class InnerProductManipulation:
 class FallOfEmpires:
     """Fall of Empires (FOE): 1 − τ times the mean of the honest vectors.
 
-    The attack of Xie, Koyejo and Gupta (`ipm`, with ε = τ − 1) as later papers write it;
-    ByzFL's τ is the ε of `ipm`. `opt-ipm` searches the worst factor for a rule.
+    This is `ipm` with ε = τ − 1, in the notation of later papers. Note that ByzFL's τ is the ε of
+    `ipm`. `opt-ipm` searches for the most damaging factor.
 
-    The attacker must know: the vectors of all honest devices.
+    Attacker knowledge: the vectors of all honest devices.
 
     Args:
-        tau: τ.
+        tau: τ; values above 1 reverse the mean.
     """
 
     tau: float = 1.1
@@ -138,9 +132,7 @@ class FallOfEmpires:
         require(np.isfinite(self.tau), "tau", self.tau, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.tau != 0:
-            return None
-        return "tau = 0: the mean of the honest vectors is sent; must be above 1"
+        return None if self.tau != 0 else "tau = 0 sends the honest mean; use a value above 1"
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         return (1 - self.tau) * view.honest_vectors.mean
@@ -148,19 +140,18 @@ class FallOfEmpires:
 
 @dataclass(frozen=True, slots=True)
 class NormHiding:
-    """The reversed honest mean, just short enough for a rule that drops the longest vectors.
+    """The reversed honest mean, with the largest norm that survives norm thresholding.
 
-    Such a rule, for example `norm-thresholding` (Ghosh et al., arXiv 1911.09721), keeps the
-    k = ⌈(1 − β) n⌉ shortest of n vectors. It keeps all f Byzantine ones if at most k − f honest
-    ones are shorter. So they are scaled to just below the (k − f + 1)-th smallest honest norm; the
-    largest if there is none, and the smallest if k < f. Compressors that change norms make this
-    inexact.
+    `norm-thresholding` (Ghosh et al., arXiv 1911.09721) keeps the k = ⌈(1 − β) n⌉ vectors with the
+    smallest norms. It keeps all f Byzantine vectors if at most k − f honest norms are smaller. The
+    attack therefore uses a norm just below the (k − f + 1)-th smallest honest norm, clamped to the
+    range of the honest norms. Compressors that change norms make this inexact.
 
-    The attacker must know: the vectors of all honest devices, and β.
+    Attacker knowledge: the vectors of all honest devices, and β.
 
     Args:
-        beta: β, the fraction of vectors that the rule drops.
-        f: The number of Byzantine devices; default: that of the run.
+        beta: β, the fraction of the vectors that the aggregator drops.
+        f: The number of Byzantine devices (default: the number in the run).
     """
 
     beta: float = 0.2
@@ -169,18 +160,19 @@ class NormHiding:
     uses_honest_vectors: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        require(0 <= self.beta < 1, "beta", self.beta, "must be a fraction from 0 to below 1")
+        require(0 <= self.beta < 1, "beta", self.beta, "must be in [0, 1)")
         require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def check(self, devices: int) -> None:
-        right = f"must be less than half of {devices} devices"
-        require(2 * (self.f or 0) < devices, "f", self.f, right)
+        require(
+            2 * (self.f or 0) < devices, "f", self.f, f"must be a minority of {devices} devices"
+        )
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         norms, n = np.sort(view.honest_vectors.norms), view.participants or view.device_count
         f = n - len(norms) if self.f is None else self.f
         kept = math.ceil((1 - self.beta) * n)
-        length = norms[min(max(kept - f, 0), len(norms) - 1)]
+        limit = norms[min(max(kept - f, 0), len(norms) - 1)]
         mean = view.honest_vectors.mean
         norm = np.sqrt(mean @ mean)
-        return -mean * (_SHORTER * length / norm) if norm > 0 else -mean
+        return -mean * (_MARGIN * limit / norm) if norm > 0 else -mean

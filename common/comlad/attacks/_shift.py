@@ -9,39 +9,41 @@ from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation
 from comlad.attacks._honest_vectors import unit
-from comlad.attacks._optimal import rule_effect
+from comlad.attacks._optimal import aggregator_effect
 from comlad.attacks._protocol import View
 from comlad.config import require
+from comlad.errors import ConfigError
 
 Vector = NDArray[np.float64]
 
-_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # of the size, with `adapt`
+_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
 
 
 @dataclass(frozen=True, slots=True)
 class Shift:
     """The honest mean, shifted in a mixture of directions: M + size · r · p/‖p‖.
 
-    Not from a paper: a family in which a study's `search` looks for the strongest attack. M and σ
-    are the mean and standard deviation of the honest vectors c_j, and r² is the mean of
-    ‖c_j − M‖². So with size 1 the vector is as far from M as an honest one. p is a weighted sum
-    of six directions, each of length 1.
+    This is comlad's own family of attacks, in which a study's `search` looks for the strongest. M
+    and σ are the mean and standard deviation of the honest vectors c_j, and r² is the mean of
+    ‖c_j − M‖². With size 1, the vector is as far from M as a typical honest one. p is a weighted
+    sum of six unit directions.
 
-    The attacker must know: the vectors of all honest devices; to adapt, the server's rule.
+    Attacker knowledge: the vectors of all honest devices; with `adapt`, also the aggregator.
 
     Args:
         size: The distance from M, in units of r.
-        mean: The weight of −M, the direction of `ipm`.
-        deviation: Of −σ, as in `alie`.
-        own: Of the device's own honest vector, reversed, as in `sign-flip`.
-        model: Of the model x_t, which a step then shrinks.
-        shortest: Of c_j − M for the shortest c_j, whose device has the least left to learn.
-        noise: Of σ times normal numbers that are the same in all rounds, so that steps add up.
-        signs: If true, p is replaced by sign(p) σ, against rules that work by coordinate.
-        adapt: If true, six multiples of the size, from 0.5 to 10, are tried on the rule in every
-            round, as in `opt-alie`; the one that moves the aggregate farthest along p is sent.
-        aggregator: The server's rule, for `adapt`; default in an experiment file: [aggregator].
-        tolerate: The number of Byzantine devices that the rule assumes; default: that of the run.
+        mean: The weight of −M, as in `ipm`.
+        deviation: The weight of −σ, as in `alie`.
+        own: The weight of the device's negated honest vector, as in `sign-flip`.
+        model: The weight of the model x_t, which makes each step shrink the model.
+        shortest: The weight of c_j − M for the c_j with the smallest norm.
+        noise: The weight of σ times Gaussian noise that is fixed, so that its effect accumulates.
+        signs: If true, replace p with sign(p) σ, which targets coordinate-wise aggregators.
+        adapt: If true, try six multiples of `size` from 0.5 to 10 in every round, and send the one
+            that moves the aggregate farthest along p.
+        aggregator: The aggregator for `adapt` (default in an experiment file: [aggregator]).
+        tolerate: The number of Byzantine devices that the aggregator expects (default: the number
+            in the run).
     """
 
     size: float = 1.0
@@ -71,9 +73,9 @@ class Shift:
         weights = [getattr(self, name) for name in self.DIRECTIONS]
         for name, weight in zip(self.DIRECTIONS, weights, strict=True):
             require(np.isfinite(weight), name, weight, "must be a finite number")
-        require(any(weights), "mean", self.mean, "must not be 0 if all other weights are")
-        requirement = "must be false without aggregator, the server's rule"
-        require(not self.adapt or self.aggregator is not None, "adapt", self.adapt, requirement)
+        require(any(weights), "mean", self.mean, "must be nonzero", "all other weights are 0")
+        if self.adapt and self.aggregator is None:
+            raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
         require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")
 
     def __call__(self, view: View) -> Vector:
@@ -88,9 +90,8 @@ class Shift:
             return honest.mean + shift
         assert self.aggregator is not None
         f = (view.participants or view.device_count) - len(honest.vectors)
-        effect = rule_effect(
-            view, self.aggregator, f, f if self.tolerate is None else self.tolerate
-        )
+        tolerate = f if self.tolerate is None else self.tolerate
+        effect = aggregator_effect(view, self.aggregator, f, tolerate)
         vectors = (honest.mean + factor * shift for factor in _FACTORS)
         return max(vectors, key=lambda vector: float(effect(vector) @ p))
 
@@ -102,7 +103,7 @@ class Shift:
         if self.own:
             p -= self.own * unit(view.honest)
         if self.model:
-            p += self.model * unit(np.resize(view.model, len(p)))  # complex codes are longer
+            p += self.model * unit(np.resize(view.model, len(p)))  # complex codes are wider
         if self.shortest:
             p += self.shortest * unit(honest.vector(int(honest.norms.argmin())) - honest.mean)
         if self.noise:

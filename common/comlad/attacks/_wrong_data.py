@@ -1,4 +1,4 @@
-"""Honest computations on wrong data: flipped labels, another task, one corrupted gradient."""
+"""Honest computation on wrong data: flipped labels, a different task or a corrupted gradient."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -16,16 +16,16 @@ from comlad.problems import LabelledObjective, Objective
 class LabelFlip:
     """Honest training on flipped labels (data poisoning).
 
-    As in Karimireddy et al., ICML 2021: label K−1−y in place of y with K classes, and −y if the
-    labels are numbers or ±1. Momentum and other state of the estimator are those of the flipped
-    labels, too.
+    As in Karimireddy et al., ICML 2021, label y becomes K − 1 − y with K classes, and −y for
+    regression targets and ±1 labels. The estimator's state, such as momentum, is also computed from
+    the flipped labels.
 
-    The attacker must know: the data of its own subsets.
+    Attacker knowledge: the data of its own subsets.
     """
 
     def poisoned(self, objective: Objective) -> Objective:
         if not isinstance(objective, LabelledObjective):
-            raise ConfigError("label-flip: needs a problem with labels")
+            raise ConfigError("label-flip requires a problem with labels", code="conflict")
         return objective.with_flipped_labels()
 
     def __call__(self, view: View) -> NDArray[np.float64]:
@@ -34,16 +34,15 @@ class LabelFlip:
 
 @dataclass(frozen=True, slots=True)
 class WrongTask:
-    """A valid coded vector, but of another device's task.
+    """A valid coded vector that belongs to another device's task.
 
-    It can be detected only by comparison with the assigned task.
+    Only a comparison with the assigned task can detect it.
 
-    The attacker must know: the vectors of all honest devices; for "next" the subsets of the
-    next task.
+    Attacker knowledge: the vectors of all honest devices; for "next", the next task's subsets.
 
     Args:
-        choose: "farthest": the honest vector farthest from the mean of all honest ones, sent by
-            every Byzantine device; "next": the vector of the task after the device's own.
+        choose: "farthest" sends the honest vector that is farthest from the honest mean; "next"
+            sends the vector of the task after the device's own.
     """
 
     choose: Literal["farthest", "next"] = "farthest"
@@ -63,13 +62,13 @@ class WrongTask:
 class PartialCorruption:
     """The coded vector with one of its d gradients corrupted.
 
-    One gradient, drawn at random, is multiplied by a factor before encoding; with d = 1 the
-    whole vector is.
+    One randomly chosen gradient is scaled before encoding. With d = 1, this scales the whole
+    vector.
 
-    The attacker must know: its own gradients.
+    Attacker knowledge: its own gradients.
 
     Args:
-        factor: The factor.
+        factor: The multiplier of the corrupted gradient.
     """
 
     factor: float = -2.0
@@ -78,9 +77,7 @@ class PartialCorruption:
         require(np.isfinite(self.factor), "factor", self.factor, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.factor != 1:
-            return None
-        return "factor = 1: the honest vector is sent; must be another number, for example -2"
+        return None if self.factor != 1 else "factor = 1 sends the honest vector; try factor = -2"
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         weights = np.ones(len(view.subsets))

@@ -1,4 +1,4 @@
-"""Gradient codes: which subsets each device computes in a round, and how it combines them."""
+"""Gradient codes, which assign data subsets to devices and combine their gradients."""
 
 from comlad.coding._cyclic import Cyclic, possible_subsets
 from comlad.coding._draco_cyclic import DracoCyclic

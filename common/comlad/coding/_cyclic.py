@@ -12,24 +12,24 @@ from numpy.typing import NDArray
 from comlad.coding._protocol import Coding
 from comlad.config import require
 
-# Largest number of gradient coordinates that are copied at a time: they fit the cache.
+# The number of gradient values that are copied at a time, chosen to fit in the cache.
 _MAX_COPIED = 2**16
 
 
 @dataclass(frozen=True, slots=True)
 class Cyclic:
-    """Cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
+    """The cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
 
-    Row i of the task matrix Ŝ has ones at i, i+1, …, i+d−1 modulo N. In every round the
-    tasks T and the permutation p are drawn independently, and device i sends
-    g_i = Σ_{k: ŝ(T_i, k) = 1} ∇f_{p_k}(x) / d.
+    Row i of the task matrix Ŝ has ones at i, i+1, …, i+d−1 modulo N. In every round, the tasks T
+    and the permutation p are drawn independently, and device i sends g_i = Σ_{k: ŝ(T_i, k) = 1}
+    ∇f_{p_k}(x) / d.
 
     Args:
-        load: d, the number of gradients that a device computes in a round. 1: no redundancy,
-            as in the methods that LAD is compared with.
-        tasks: "redrawn": new tasks and a new permutation in every round; "fixed": T_i = i and
-            p_k = k in all rounds, so that each device keeps its own data, as in federated
-            learning (default: "fixed" with load 1, else "redrawn").
+        load: d, the number of gradients that a device computes per round. 1 means no redundancy, as
+            in LAD's baselines.
+        tasks: "redrawn" draws new tasks and a new permutation in every round. "fixed" sets T_i = i
+            and p_k = k, so each device keeps its own data, as in federated learning (default:
+            "fixed" with load 1, otherwise "redrawn").
     """
 
     coordinate_wise: ClassVar[bool] = True
@@ -43,8 +43,7 @@ class Cyclic:
             object.__setattr__(self, "tasks", "fixed" if self.load == 1 else "redrawn")
 
     def check(self, devices: int) -> None:
-        requirement = f"must be at most {devices}, the number of devices and of subsets"
-        require(self.load <= devices, "load", self.load, requirement)
+        require(self.load <= devices, "load", self.load, f"must not exceed the {devices} devices")
 
     def width(self, dimension: int) -> int:
         return dimension
@@ -57,8 +56,7 @@ class Cyclic:
     def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
         subsets = permutation.take(_columns(len(permutation), self.load).take(tasks, axis=0))
         if self.load > 1:
-            # Sorted, so that with d = N all devices add the same numbers in the same order and
-            # honest vectors agree to the last bit.
+            # With d = N, sorting makes all honest vectors bitwise identical.
             subsets.sort()
         return subsets
 
@@ -73,13 +71,12 @@ class Cyclic:
             if len(rows) == len(gradients) == 1:
                 return gradients
             only = rows[:, 0]
-            # A copy of many large gradients takes as long as aggregating them.
+            # Copying many large gradients takes as long as aggregating them.
             is_same = len(only) == len(gradients) and (only == np.arange(len(only))).all()
             return gradients if is_same else gradients[only]
-        # Whichever way is fastest, gradients are added one after the other, in the order of `rows`.
+        # Every path below sums the gradients sequentially, in the order of `rows`.
         dimension = gradients.shape[1]
-        # The number of tasks whose gradients are copied at a time, which saves calls. Not with a
-        # single column, which numpy would add up in another order.
+        # Batch this many tasks to save calls. numpy would sum a single column in a different order.
         count = _MAX_COPIED // (self.load * dimension) if dimension > 1 else 0
         if len(rows) <= count:
             coded: NDArray[np.float64] = np.add.reduce(gradients.take(rows.T, axis=0), axis=0)
@@ -101,16 +98,10 @@ class Cyclic:
 
 
 def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> NDArray[np.intp]:
-    """The subsets that these devices can be asked for in some round, ascending.
-
-    Args:
-        coding: The gradient code.
-        devices: Ids of devices.
-        count: N.
-    """
-    if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw other tasks
+    """The sorted subsets that can ever be assigned to these devices, out of N = `count`."""
+    if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw differently
         subsets = coding.subsets(np.array(devices), np.arange(count))
-        # Not np.unique, whose first call takes 10 ms of each device that joins.
+        # np.unique would add 10 ms to the startup of every device.
         return np.flatnonzero(np.bincount(subsets.ravel()))
     return np.arange(count)
 

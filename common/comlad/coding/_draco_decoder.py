@@ -1,8 +1,8 @@
-"""Decoder of DRACO's cyclic code: locates erroneous rows and fits a codeword to the others.
+"""The decoder of DRACO's cyclic code: it locates erroneous rows and fits a codeword to the rest.
 
-A row is the coded vector of a device. As in coding theory, an *erasure* is a row known to be
-unusable, because it is missing, not finite or far too large; an *error* is a wrong row that has
-to be located.
+A row is the coded vector of a device. As in coding theory, an *erasure* is a row that is known to
+be unusable because it is missing, not finite or far too large. An *error* is a wrong row that must
+be located.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,36 +16,35 @@ from numpy.typing import NDArray
 from comlad.coding._error_locator import ErrorLocator
 from comlad.coding._reed_solomon import CodewordFit, ComplexArray, ReedSolomonCode, RowIndices
 
-# A row with a number above this multiple of `ReceivedRows.scale` is an erasure.
+# A row with a value above this multiple of `ReceivedRows.scale` is an erasure.
 _MAX_SIZE = 1e4
-# Random projections can lengthen a distance by up to about this factor.
+# Random projections can increase a distance by up to about this factor.
 _PROJECTION_SLACK = 10.0
 # A fit within this fraction of the maximum distance is accepted without trying other candidates.
 _CLOSE = 0.3
-# Errors of the decoded mean in units of the tolerance: up to the first it is usable; above the
-# second it is useless, whether or not the devices coordinate.
+# Limits on the error of the decoded mean, in units of the tolerance. Up to the first, the mean is
+# always accepted. Above the second, it is always rejected, even without collusion.
 _MAX_ERROR = 1e5
 _USELESS_ERROR = 1e9
-# The unit of these errors if the tolerance is larger: a mean that may be 1 % off is not usable.
+# The cap on that unit, which keeps the error of an accepted mean below 1%.
 _MAX_UNIT = 1e-7
-# Errors of a framing attack are at most this far from a codeword, relative to their norm. In a
-# thousand random sets of 20 rows among 100, uncoordinated errors came no closer, even equal
-# ones; with more rows and fewer errors some do.
+# The errors of a framing attack are at most this far from a codeword, relative to their norm.
+# Uncoordinated errors never came this close in 1,000 random sets of 20 rows out of 100, although
+# some do with more rows and fewer errors.
 _FRAMING_DISTANCE = 2e-3
 _ROUNDING = float(np.finfo(np.float64).eps)
 
 
 @dataclass(frozen=True, eq=False)
 class ReceivedRows:
-    """Received rows of a codeword, scaled, with their erasures.
+    """The scaled rows of a received codeword, and their erasures.
 
     Args:
-        rows: In units of `scale`, zero where erased; shape (n, Q).
-        scale: Largest magnitude in a typical row.
-        erased: Indices of the erasures.
+        rows: In units of `scale` and zero where erased; shape (n, Q).
+        scale: The largest magnitude in a typical row.
         max_errors: The number of errors that the code can still locate.
-        row_norm: Typical norm of a row, in units of `scale`.
-        tolerance: Largest root mean square of the parity checks of a codeword, in units of
+        row_norm: The typical norm of a row, in units of `scale`.
+        tolerance: The largest root mean square of a codeword's parity checks, relative to
             `row_norm`.
     """
 
@@ -59,12 +58,12 @@ class ReceivedRows:
 
     @property
     def max_distance(self) -> float:
-        """Largest distance from a codeword that rounding explains."""
+        """The largest distance from a codeword that rounding can explain."""
         return self.tolerance * self.row_norm * float(np.sqrt(self.code.parities))
 
     @property
     def size(self) -> float:
-        """Typical norm of a row as it was received; an honest row is at least as long."""
+        """The typical norm of an unscaled row; some honest row has at least this norm."""
         return self.row_norm * self.scale
 
     def allowing(self, rounding: float, largest: float) -> "ReceivedRows":
@@ -74,7 +73,7 @@ class ReceivedRows:
         return replace(self, row_norm=largest / self.scale, tolerance=rounding)
 
     def deviations(self, fit: CodewordFit) -> NDArray[np.float64]:
-        """Distance of each excluded row of a fit from its codeword."""
+        """The distance of each excluded row from the fitted codeword."""
         return np.asarray(np.linalg.norm(self.rows[fit.excluded] - fit.interpolated, axis=1))
 
     def explained_by_rounding(self, fit: CodewordFit) -> RowIndices:
@@ -83,31 +82,28 @@ class ReceivedRows:
         return np.setdiff1d(close, self.erased) if len(close) else close
 
     def fit_without(self, excluded: RowIndices) -> CodewordFit | None:
-        """Fit a codeword to the other rows; None if they are not close to one."""
+        """Fit a codeword to the remaining rows; None if no codeword is close enough."""
         if len(excluded) > len(self.erased) + self.max_errors:
             return None
         fit = self.code.fit(self.rows, excluded)
         return fit if fit.distance <= self.max_distance else None
 
     def is_ambiguous(self, fit: CodewordFit, located: RowIndices) -> bool:
-        """Whether the mean of a fit that `fit_without` accepted may be wrong.
+        """Return True if the mean of a fit that `fit_without` accepted may be wrong.
 
-        In a framing attack the errors of the Byzantine devices together form a codeword, except
-        in a few honest rows between theirs, so that the honest rows look erroneous. That needs
-        many errors close together, which is rare, since rows are assigned at random. So only
-        neighbourhoods with many excluded rows are checked.
-
-        Args:
-            located: The excluded rows that only the error locator found.
+        In a framing attack, the attackers' errors form a codeword except in a few honest rows
+        between them, so the honest rows look erroneous. This requires many errors close together,
+        so only neighborhoods with many excluded rows are checked. `located` contains the excluded
+        rows that only the error locator found.
         """
         if self._mean_error(fit, fit.excluded) > _MAX_ERROR:
             return True
         if not len(located):
             return False
-        between, around = dense_neighbourhoods(self.code.n, fit.excluded, located)
+        between, around = dense_neighborhoods(self.code.n, fit.excluded, located)
         if not len(between):
             return False
-        # Either the rows around are erroneous or those between. Does the mean depend on that?
+        # Either the surrounding rows or the rows between them are wrong. Check if that matters.
         alternative = np.union1d(fit.excluded, between)
         error = self._mean_error(fit, alternative)
         if error > _USELESS_ERROR:
@@ -121,8 +117,8 @@ class ReceivedRows:
         return is_nearly_codeword(self.code, errors, excluded, max_excluded)
 
     def _mean_error(self, fit: CodewordFit, excluded: RowIndices) -> float:
-        """Error of the mean without the excluded rows, in units of the tolerance."""
-        # The distance of the fit shows this share of the noise: that in the unused parity checks.
+        """The error of the mean without the excluded rows, in units of the tolerance."""
+        # The fit's distance reflects only the fraction of the noise in the unused parity checks.
         share = (self.code.parities - len(fit.excluded)) / (self.code.n - len(fit.excluded))
         noise = max(
             fit.distance / np.sqrt(share) / (self.row_norm or 1),
@@ -164,9 +160,8 @@ def decode(
     """Fit a codeword without the erroneous rows; None if these cannot be determined.
 
     Args:
-        attempts: The same rows with growing tolerances; the first that has a fit decides.
-        suspects: Rows of the devices whose rows were erroneous in the previous round.
-        rng: For random projections.
+        attempts: The same rows with increasing tolerances; the first one with a fit is used.
+        suspects: The rows of the devices that were erroneous in the previous round.
     """
     for received in attempts:
         if (best := _best_fit(received, suspects, rng)) is not None:
@@ -193,7 +188,7 @@ def _best_fit(
 def _candidates(
     received: ReceivedRows, suspects: RowIndices, rng: Generator
 ) -> Iterator[tuple[RowIndices, RowIndices]]:
-    """Yield sets of rows to exclude, each with those of them that the error locator found."""
+    """Yield sets of rows to exclude, each with the subset that the error locator found."""
     none = suspects[:0]
     yield received.erased, none
     if len(suspects):
@@ -209,7 +204,7 @@ def _candidates(
 
 
 def _include_correct_rows(received: ReceivedRows, fit: CodewordFit) -> CodewordFit:
-    """Fit again with every excluded row that agrees with the codeword, one after the other."""
+    """Refit with each excluded row that agrees with the codeword, one row at a time."""
     deviations = received.deviations(fit) / np.maximum(received.code.noise_gains(fit.excluded), 1)
     correct = deviations <= _PROJECTION_SLACK * received.max_distance
     correct &= ~np.isin(fit.excluded, received.erased)
@@ -219,21 +214,18 @@ def _include_correct_rows(received: ReceivedRows, fit: CodewordFit) -> CodewordF
     return fit
 
 
-def dense_neighbourhoods(
+def dense_neighborhoods(
     n: int, excluded: RowIndices, located: RowIndices
 ) -> tuple[RowIndices, RowIndices]:
-    """Find the included rows where many located ones are close, and the located rows around them.
+    """Find the included rows inside clusters of located errors, and the errors around them.
 
-    Args:
-        n: The number of rows.
-        excluded: Rows excluded from a fit.
-        located: Those of them that only the error locator found, at least twice as many as the
-            included rows that are returned.
+    `located` contains the `excluded` rows that only the error locator found. At most half as many
+    included rows are returned.
     """
     scores = np.full(n, -1.0)
     scores[excluded] = 0
     scores[located] = 0.5
-    # Density of a row: the largest sum of scores over a run of rows that contains it.
+    # The density of a row is the largest sum of scores over a run of rows that contains it.
     before, after = np.zeros(n), np.zeros(n)
     for i in chain(range(n), range(n)):  # twice, since the last row is next to the first
         before[i] = max(0.0, before[i - 1] + scores[i - 1])
@@ -254,9 +246,9 @@ def dense_neighbourhoods(
 def is_nearly_codeword(
     code: ReedSolomonCode, errors: ComplexArray, excluded: RowIndices, max_excluded: int
 ) -> bool:
-    """Whether the errors, shape (n, Q), are nearly a codeword except in `max_excluded` rows.
+    """Return True if the errors, shape (n, Q), are nearly a codeword outside of a few rows.
 
-    These include the `excluded` rows, and none in which `errors` is not zero.
+    At most `max_excluded` rows are ignored: the `excluded` rows, and rows where `errors` is zero.
     """
     given = np.flatnonzero(errors.any(axis=1))
     max_distance = _FRAMING_DISTANCE * float(np.linalg.norm(errors))

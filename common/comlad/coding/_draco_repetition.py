@@ -1,67 +1,45 @@
 """The fractional repetition code of DRACO."""
 
+from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
-from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.coding._protocol import DecodingResult, ReceivedVectors
+from comlad.coding._protocol import DecodingResult, Draco, ReceivedVectors
 from comlad.config import require
 
 
 @dataclass(frozen=True, slots=True)
-class DracoRepetition:
-    """Fractional repetition code: majority votes in groups (DRACO, ICML 2018, Section 3).
+class DracoRepetition(Draco):
+    """A fractional repetition code with majority votes in groups (DRACO, ICML 2018, Section 3).
 
-    The devices are divided into groups of r. All devices of a group compute the same r
-    subsets and send the mean of their gradients. The server takes from each group the vector
-    that more than s = ⌊(r−1)/2⌋ devices sent, if there is exactly one. It is correct unless more
-    than s devices of the group are Byzantine, no matter how many are missing. Devices and
-    subsets are assigned to groups at random in each round.
+    The devices are divided into groups of r, and r must divide N. All devices of a group compute
+    the same r subsets and send the mean gradient. From each group, the server takes the unique
+    vector that more than s = ⌊(r−1)/2⌋ devices sent. That vector is correct if at most s devices of
+    the group are Byzantine, however many are missing. Groups are redrawn in every round.
 
-    Hosts with other CPUs or builds differ in the last bits. If too few vectors are equal, those
-    within the bound of rounding count as equal, and the server takes their coordinate-wise median.
-
-    Args:
-        load: r, the number of gradients that a device computes and the size of a group; must
-            divide N.
-        on_failure: What happens if a group has no such vector: "skip" the round, or
-            "aggregate" the coded vectors, each of which is an unbiased estimate of the mean,
-            with the robust aggregator.
+    Heterogeneous hardware rounds differently. If too few vectors are identical, vectors that agree
+    up to rounding count as equal, and the server takes their coordinate-wise median.
     """
 
-    load: int
-    on_failure: Literal["skip", "aggregate"] = "skip"
-
-    def __post_init__(self) -> None:
-        requirement = "must be at least 3, which corrects one Byzantine device"
-        require(self.load >= 3, "load", self.load, requirement)
-
-    @property
-    def requires(self) -> Literal["equality"]:
-        return "equality"
+    requires: ClassVar[Literal["equality"]] = "equality"
 
     def check(self, devices: int) -> None:
         loads = [load for load in range(3, devices + 1) if devices % load == 0]
-        nearest = [
-            *[load for load in loads if load < self.load][-1:],
-            *[load for load in loads if load > self.load][:1],
-        ]
-        possible = " or ".join(map(str, nearest)) or "no load does"
-        requirement = f"must divide {devices}, the number of devices and of subsets: {possible}"
-        require(self.load in loads, "load", self.load, requirement)
-
-    def max_byzantine(self, devices: int) -> int:
-        return (self.load - 1) // 2
+        place = bisect_left(loads, self.load)
+        nearest = " or ".join(map(str, loads[max(place - 1, 0) : place + 1]))
+        hint = (
+            f"the devices form equal groups, so try {nearest}"
+            if nearest
+            else "use at least 3 devices"
+        )
+        require(self.load in loads, "load", self.load, f"must be a divisor of {devices}", hint)
 
     def width(self, dimension: int) -> int:
         return dimension
-
-    def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-        return rng.permutation(devices), rng.permutation(devices)
 
     def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
         groups = np.sort(permutation.reshape(-1, self.load), axis=1)
@@ -112,19 +90,16 @@ class DracoRepetition:
 def _vote(
     vectors: NDArray[np.float64], max_byzantine: int, bound: float
 ) -> tuple[NDArray[np.float64], NDArray[np.bool_]] | None:
-    """The majority's vector, and which vectors may be honest; None unless there is one majority.
+    """Return a group's majority vector and a mask of the agreeing rows; None if there is none.
 
-    Args:
-        vectors: The finite vectors of a group, shape (n, Q).
-        max_byzantine: s.
-        bound: τ, the most that two honest vectors differ in a coordinate.
+    `bound` is τ, the largest difference between two honest vectors in any coordinate.
     """
 
     def distances(vector: NDArray[np.float64]) -> NDArray[np.float64]:
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
     sent = [vector.tobytes() for vector in vectors]
-    # Equal bits first: these are an honest device's, so that Byzantine ones change nothing.
+    # Prefer identical vectors: an honest device sent exactly these bits, so attackers have no effect.
     backed = [sent.index(bits) for bits, votes in Counter(sent).items() if votes > max_byzantine]
     if not backed:
         votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]

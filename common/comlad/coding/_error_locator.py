@@ -19,22 +19,22 @@ from comlad.coding._reed_solomon import ComplexArray, ReedSolomonCode, RowIndice
 # Singular values below this fraction of the largest may be noise. Errors can be of any size, so
 # several thresholds are tried.
 _NOISE = (1e-13, 1e-10, 1e-6)
-# Number of random combinations of columns that are searched separately.
+# The number of random combinations of columns that are searched separately.
 _COMBINATIONS = 4
-# How often a guess is improved by excluding the rows with the largest deviations instead.
+# The number of times that a guess is replaced with the rows that deviate most from its fit.
 _REFINEMENTS = 4
-# How often the search starts again with half of the best guess erased.
+# The number of times that the search restarts with half of the best guess erased.
 _RESTARTS = 3
 
 
 @dataclass(frozen=True, eq=False)
 class ErrorLocator:
-    """Finds sets of rows without which the other rows form a codeword.
+    """A search for sets of rows whose removal leaves a codeword.
 
     Args:
-        rows: The received rows, shape (n, Q), zero where erased; random projections of the
-            columns are enough.
-        max_distance: Largest distance between the included rows and a codeword.
+        rows: The received rows, shape (n, Q), zero where erased. Random projections of the columns
+            are sufficient.
+        max_distance: The largest allowed distance between the included rows and a codeword.
     """
 
     code: ReedSolomonCode
@@ -45,7 +45,7 @@ class ErrorLocator:
     def candidates(
         self, erased: RowIndices, max_errors: int, restarts: int = _RESTARTS
     ) -> Iterator[RowIndices]:
-        """Yield sets of the `erased` and 1 to `max_errors` more rows, small sets first."""
+        """Yield the `erased` rows together with 1 to `max_errors` more, smallest sets first."""
         tried = set[bytes]()
         order = erased[:0]
         for size, order in self._guesses(erased, max_errors):
@@ -63,8 +63,7 @@ class ErrorLocator:
                 deviations[erased] = -1
                 guess = _largest(deviations, size)
         if restarts and max_errors > 1:
-            # The first rows of an order are more often right than the last, and excluding them
-            # makes the others easier to find.
+            # The top-ranked rows are the most reliable, and erasing them exposes the others.
             half = order[: (max_errors + 1) // 2]
             yield from self.candidates(
                 np.union1d(erased, half), max_errors - len(half), restarts - 1
@@ -115,7 +114,7 @@ class ErrorLocator:
 
 
 def _hankel(sequences: ComplexArray, window: int, rng: Generator) -> ComplexArray:
-    """All windows of the sequences in the columns; random combinations if there are many."""
+    """All windows of the sequences in the columns, or random combinations if there are too many."""
     shifts = len(sequences) - window + 1
     windows = np.hstack([sequences[shift : shift + window] for shift in range(shifts)])
     if windows.shape[1] > 2 * window:
@@ -127,7 +126,7 @@ def _left_singular(matrix: ComplexArray) -> tuple[ComplexArray, NDArray[np.float
     """All left singular vectors, and the singular values in descending order."""
     try:
         left, values, _ = np.linalg.svd(matrix, full_matrices=True)
-    except np.linalg.LinAlgError:  # LAPACK's fast algorithm rarely fails to converge
+    except np.linalg.LinAlgError:  # LAPACK's fast algorithm occasionally fails to converge
         squares, left = np.linalg.eigh(matrix @ matrix.conj().T)
         left, values = left[:, ::-1], np.sqrt(np.maximum(squares[::-1], 0))
     return left, values

@@ -8,26 +8,27 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.config import require
+
 
 class Coding(Protocol):
     """A configured gradient code: a frozen dataclass whose fields are its parameters.
 
-    There are N devices and N subsets. A task is a row of the N×N task matrix and says which
-    subsets a device computes. Tasks, subsets and permutations count from 0.
+    There are N devices and N data subsets. A task is a row of the N×N task matrix, which lists the
+    subsets that a device computes. All indices start at 0.
 
-    A code may have an attribute `coordinate_wise = True` if every coordinate of a coded vector
-    depends only on that coordinate of the gradients, to the last bit. Then `encode` is given only
-    the coordinates that a device sends.
+    A code may set `coordinate_wise = True` if each coded coordinate depends, bit for bit, only on
+    the same coordinate of the gradients. `encode` then receives only the coordinates that are sent.
     """
 
     def check(self, devices: int) -> None:
         """Raise ConfigError if the code does not exist for N = `devices`."""
 
     def width(self, dimension: int) -> int:
-        """Length of a coded vector for gradients of length Q = `dimension`."""
+        """The size of a coded vector for gradients of size Q = `dimension`."""
 
     def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-        """Draw a round's tasks T, device i having T[i], and permutation p; both of shape (N,)."""
+        """Draw a round's tasks T and permutation p, both of shape (N,); device i gets T[i]."""
 
     def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
         """The d distinct subsets of each of M tasks, shape (M, d)."""
@@ -41,12 +42,11 @@ class Coding(Protocol):
     ) -> NDArray[Any]:
         """Compute the coded vectors of M tasks, shape (M, width): a new array, or `gradients`.
 
-        The bits of a coded vector must depend on its own task and gradients only.
+        Each coded vector must depend, bit for bit, only on its own task and gradients.
 
         Args:
-            gradients: Gradients of P subsets, float64 or float32, shape (P, Q).
-            rows: Indices of each task's rows in `gradients`, in the order of `subsets`; shape
-                (M, d).
+            gradients: The gradients of P subsets, float64 or float32, shape (P, Q).
+            rows: Each task's rows of `gradients`, in the order of `subsets`; shape (M, d).
             tasks: Shape (M,).
             devices: N.
         """
@@ -54,16 +54,16 @@ class Coding(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ReceivedVectors:
-    """The accepted vectors of a round, as the decoder gets them.
+    """The input of a decoder: the accepted vectors of a round.
 
     Args:
-        vectors: Shape (n, width), one row per device; may contain values that are not finite.
-        devices: Ids of the n devices, ascending.
+        vectors: One row per device, shape (n, width); may contain non-finite values.
+        devices: The IDs of the n devices, ascending.
         tasks: Their tasks, shape (n,).
         device_count: N; the vectors of the other N − n devices are missing or rejected.
-        state: The decoder's state after the previous round; empty at first.
-        rounding: The most that honest hosts differ in a vector, relative to the largest honest
-            vector of the run: see `comlad.problems.rounding_bound`.
+        state: The decoder's state after the previous round; initially empty.
+        rounding: A bound on the rounding differences between honest hosts, relative to the largest
+            honest vector of the run; see `comlad.problems.rounding_bound`.
     """
 
     vectors: NDArray[np.float64]
@@ -81,7 +81,7 @@ class DecodingResult:
 
     Args:
         mean: ∇F/N, the mean of all N gradients, shape (Q,); None if decoding failed.
-        suspects: Ids of the devices whose vector does not match their task.
+        suspects: The IDs of the devices whose vectors do not match their tasks.
         state: The decoder's state for the next round.
     """
 
@@ -90,11 +90,31 @@ class DecodingResult:
     state: Mapping[str, NDArray[np.generic]]
 
 
-def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:
-    """The type of coded vectors, given that of the gradients.
+@dataclass(frozen=True, slots=True)
+class Draco:
+    """The parameters and the random assignment that both DRACO codes share.
 
-    It is float64 if the decoder needs exact linear combinations.
+    Args:
+        load: r, the number of gradients that a device computes per round; the paper's 2s + 1.
+        on_failure: The fallback for a round that cannot be decoded. "skip" skips it. "aggregate"
+            gives the aggregator the coded vectors, which are unbiased estimates of the mean.
     """
+
+    load: int
+    on_failure: Literal["skip", "aggregate"] = field(default="skip", kw_only=True)
+
+    def __post_init__(self) -> None:
+        require(self.load >= 3, "load", self.load, "must be at least 3 to correct any error")
+
+    def max_byzantine(self, devices: int) -> int:
+        return (self.load - 1) // 2
+
+    def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+        return rng.permutation(devices), rng.permutation(devices)
+
+
+def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """The dtype of coded vectors: the gradients' `dtype`, or float64 if decoding is linear."""
     exact = isinstance(coding, DecodableCoding) and coding.requires == "linearity"
     return np.dtype(np.float64) if exact else dtype
 
@@ -105,21 +125,21 @@ class DecodableCoding(Protocol):
 
     @property
     def on_failure(self) -> Literal["aggregate", "skip"]:
-        """What happens if a round cannot be decoded: aggregate the coded vectors, or skip it."""
+        """The fallback for a round that cannot be decoded: aggregate the vectors, or skip it."""
 
     @property
     def requires(self) -> Literal["equality", "linearity"]:
-        """What the compressor must preserve of the coded vectors.
+        """The property of the coded vectors that the compressor must preserve.
 
-        "equality": equal vectors arrive as equal vectors. "linearity": all vectors of a round
-        pass through the same linear map.
+        With "equality", equal vectors must stay equal. With "linearity", all vectors of a round
+        must pass through the same linear map.
         """
 
     def max_byzantine(self, devices: int) -> int:
-        """Number of Byzantine devices that the code tolerates if no reply is missing."""
+        """The number of Byzantine devices that the code tolerates if no reply is missing."""
 
     def decode(self, received: ReceivedVectors) -> DecodingResult:
         """Decode the mean of all gradients."""
 
     def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
-        """An unbiased estimate of that mean from each vector alone, shape (n, Q)."""
+        """An unbiased estimate of the mean gradient from each vector, shape (n, Q)."""

@@ -15,20 +15,18 @@ RowIndices = NDArray[np.intp]
 class ReedSolomonCode:
     """DRACO's cyclic code for n devices: its weights, parity checks and least-squares fits.
 
-    Row i of a codeword is r_i = Σ_t c_t g_{i+t}, t = 0, …, load − 1, indices modulo n. The
-    Fourier transform of the weights c is zero at load − 1 adjacent frequencies, those farthest
-    from zero, and therefore the Fourier transform of the rows over i is zero there too: these
-    frequencies are the parity checks. The other m = n − load + 1 carry the gradients.
-    Frequency zero is the mean of all gradients, because Σ_t c_t = 1.
+    Row i of a codeword is r_i = Σ_t c_t g_{i+t} for t = 0, …, load − 1, with indices modulo n. The
+    Fourier transform of the weights c vanishes at the load − 1 frequencies farthest from zero. The
+    transform of the rows over i therefore vanishes there too, which gives the parity checks. The
+    other m = n − load + 1 frequencies carry the gradients. Frequency zero is the mean gradient,
+    because Σ_t c_t = 1.
 
-    This is W of DRACO, Section 4, for the centre frequency p = ⌊(m−1)/2⌋, up to known factors:
+    Up to known factors, this is the W of DRACO, Section 4, with center frequency p = ⌊(m−1)/2⌋:
     W[i, i+t] = √n · exp(2πi·ip/n) · c_t.
 
     Args:
-        n: Number of rows.
         weights: c, shape (load,); real if m is odd.
-        checks: Parity-check matrix, shape (load − 1, n), with orthonormal rows; its product
-            with any codeword is zero.
+        checks: The parity-check matrix, shape (load − 1, n), with orthonormal rows.
     """
 
     n: int
@@ -40,24 +38,15 @@ class ReedSolomonCode:
         return len(self.checks)
 
     def error_signatures(self, length: int) -> ComplexArray:
-        """Fourier transform of an error in each row, at `length` adjacent frequencies.
-
-        Shape (length, n), each column up to a factor.
-        """
+        """The Fourier transform of an error in each row, up to a factor; shape (length, n)."""
         return _roots_of_unity(self.n, -np.outer(np.arange(length), np.arange(self.n)))
 
     def fit(self, rows: ComplexArray, excluded: RowIndices) -> "CodewordFit":
-        """Find the codeword closest to the rows, ignoring excluded ones.
-
-        Args:
-            rows: Shape (n, Q).
-            excluded: Indices of the ignored rows, fewer than there are parity checks.
-        """
+        """Fit a codeword to the rows, shape (n, Q); fewer than `parities` may be excluded."""
         if len(excluded):
             rows = rows.copy()
             rows[excluded] = 0
-        # Solve for the codeword's excluded rows only: these are fewer unknowns than the whole
-        # codeword has, and as well conditioned.
+        # Solve only for the excluded rows, which is a smaller and equally well-conditioned system.
         syndrome = self.checks @ rows
         basis, triangle = _factorize(self, tuple(excluded.tolist()))
         projected = basis.conj().T @ syndrome
@@ -65,13 +54,13 @@ class ReedSolomonCode:
         return CodewordFit(self, excluded, rows, residual, -np.linalg.solve(triangle, projected))
 
     def noise_gains(self, excluded: RowIndices) -> NDArray[np.float64]:
-        """Amplification of noise from the included rows to each excluded one of a fit."""
+        """The noise gain from the included rows to each excluded one of a fit."""
         interpolation = _interpolation(self, tuple(excluded.tolist()))
         gains: NDArray[np.float64] = np.linalg.norm(interpolation, axis=1)
         return gains
 
     def mean_noise_gain(self, excluded: RowIndices) -> float:
-        """Amplification of noise from the included rows to the mean; 1/√n if none is excluded."""
+        """The noise gain from the included rows to the mean; 1/√n if none is excluded."""
         weights = 1 + _interpolation(self, tuple(excluded.tolist())).sum(axis=0)
         weights[excluded] = 0
         return float(np.linalg.norm(weights)) / self.n
@@ -82,10 +71,8 @@ class CodewordFit:
     """The codeword closest to some of the received rows.
 
     Args:
-        excluded: Indices of the ignored rows.
-        rows: The received rows, zero where ignored; shape (n, Q).
-        residual: The part of the syndrome that no values of the excluded rows explain; shape
-            (parities, Q).
+        rows: The received rows, zero where excluded; shape (n, Q).
+        residual: The part of the syndrome that the excluded rows cannot explain.
         interpolated: The codeword's excluded rows, shape (|excluded|, Q).
     """
 
@@ -97,7 +84,7 @@ class CodewordFit:
 
     @property
     def distance(self) -> float:
-        """Distance between the included rows and the codeword."""
+        """The distance between the included rows and the codeword."""
         return float(np.linalg.norm(self.residual))
 
     @property
@@ -107,7 +94,7 @@ class CodewordFit:
         return mean
 
     def deviations(self, rows: ComplexArray) -> NDArray[np.float64]:
-        """Distance of each received row, the excluded ones included, from the codeword."""
+        """The distance of each received row, even if excluded, from the codeword."""
         differences = self.code.checks.conj().T @ self.residual
         differences[self.excluded] = rows[self.excluded] - self.interpolated
         deviations: NDArray[np.float64] = np.linalg.norm(differences, axis=1)
@@ -117,7 +104,7 @@ class CodewordFit:
 @cache
 def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
     """The code for n devices with `load` subsets each, 1 <= load <= n."""
-    # The gradients take the frequencies from −⌊(m−1)/2⌋ to ⌊m/2⌋, the checks those after.
+    # The gradients use the frequencies from −⌊(m−1)/2⌋ to ⌊m/2⌋, and the checks use the rest.
     frequencies = (n - load + 1) // 2 + 1 + np.arange(load - 1)
     checks = _roots_of_unity(n, -np.outer(frequencies, np.arange(n))) / np.sqrt(n)
     return ReedSolomonCode(n, _read_only(_weights(n, load)), _read_only(checks))
@@ -127,14 +114,14 @@ def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
 def _factorize(
     code: ReedSolomonCode, excluded: tuple[int, ...]
 ) -> tuple[ComplexArray, ComplexArray]:
-    """QR decomposition of the parity checks of the excluded rows."""
+    """The QR decomposition of the parity checks of the excluded rows."""
     basis, triangle = np.linalg.qr(code.checks[:, excluded])
     return basis, triangle
 
 
 @lru_cache(maxsize=1)
 def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexArray:
-    """Matrix that maps the rows to a fit's excluded rows, shape (|excluded|, n)."""
+    """The matrix that maps the rows to a fit's excluded rows, shape (|excluded|, n)."""
     basis, triangle = _factorize(code, excluded)
     interpolation: ComplexArray = -np.linalg.solve(triangle, basis.conj().T @ code.checks)
     interpolation[:, excluded] = 0
@@ -142,10 +129,10 @@ def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexA
 
 
 def _weights(n: int, load: int) -> ComplexArray:
-    # Coefficients of the polynomial with the roots exp(2πi·u/n) at load − 1 adjacent u. By the
-    # q-binomial theorem their moduli are products of sines, which are accurate to the last
-    # digits. Solving linear equations for them is not: at n = 100, load = 41 the condition
-    # number is 10^17. Multiplying from the middle outwards avoids overflow.
+    # The weights are the coefficients of the polynomial with roots exp(2πi·u/n) at load − 1 adjacent u.
+    # By the q-binomial theorem, their moduli are products of sines, which are accurate. A linear solve
+    # is not: its condition number is 10^17 for n = 100 and load = 41. Multiplying from the middle
+    # outward avoids overflow.
     middle = (load - 1) // 2
     t = np.arange(middle, load - 1)
     falling = np.cumprod(np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n))
@@ -153,15 +140,15 @@ def _weights(n: int, load: int) -> ComplexArray:
     moduli[middle + 1 :] = falling
     moduli[: len(falling)] = falling[::-1]
     weights: ComplexArray = moduli.astype(np.complex128)
-    if (n - load) % 2:  # an even number of frequencies carries gradients: zero is not the middle
+    if (n - load) % 2:  # with an even m, frequency zero is off-center
         weights *= np.exp(-1j * np.pi / n * (np.arange(load) - (load - 1) / 2))
     weights /= weights.real.sum()
     return weights
 
 
 def _roots_of_unity(n: int, powers: NDArray[np.intp]) -> ComplexArray:
-    """exp(2πi/n) to the given powers, accurate to the last digit."""
-    # Angles reduced to ±45°, where sine and cosine are most accurate.
+    """exp(2πi/n) to the given powers, accurate to machine precision."""
+    # Reduce the angles to ±45°, where sine and cosine are most accurate.
     quarters = np.arange(n) * 4
     turns = (quarters + n // 2) // n
     angles = np.pi / 2 / n * (quarters - turns * n)

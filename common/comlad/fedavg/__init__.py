@@ -1,8 +1,4 @@
-"""FedAvg with a robust rule, for models as named arrays: the core of `flower` and `nvflare`.
-
-It imports neither framework. `_model` checks the arrays of a reply, `_averaging` combines the
-replies of a round, `_averages` the metrics in them.
-"""
+"""Robust FedAvg on named arrays: the framework-independent core of `flower` and `nvflare`."""
 
 from comlad.fedavg._averages import Metrics
 from comlad.fedavg._averaging import RobustAveraging

@@ -1,4 +1,4 @@
-"""Averages of the metrics that clients report, some of which may be false."""
+"""Robust averages of the metrics that clients report."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -14,18 +14,10 @@ Metrics = Mapping[str, int | float | list[int] | list[float]]
 def common_metrics(
     reports: Sequence[Metrics], weights: NDArray[np.int64], f: int
 ) -> dict[int, Metrics]:
-    """Reduce the reports to the metrics that all honest clients report.
+    """Keep the metrics that all honest clients report; return the complete reports by index.
 
-    A metric is common if enough clients report it with finite values and, if it is a list, the
-    same length: those with more than half of the weight, and with all but f.
-
-    Args:
-        reports: Of n clients.
-        weights: Shape (n,).
-        f: The weight that may be Byzantine.
-
-    Returns:
-        The reports that have all common metrics, by their index.
+    A metric is kept if the clients that report it with finite values and the same length have more
+    than half of the weight, and all but at most f of it.
     """
     forms, total = [_forms(report) for report in reports], int(weights.sum())
     votes = Counter[tuple[str, int | None]]()
@@ -42,7 +34,7 @@ def common_metrics(
 
 
 def _forms(report: Metrics) -> set[tuple[str, int | None]]:
-    """Name and length of each finite metric; the length of a number is None."""
+    """The name and length of each finite metric; a scalar has length None."""
     return {
         (name, len(value) if isinstance(value, list) else None)
         for name, value in report.items()
@@ -53,12 +45,9 @@ def _forms(report: Metrics) -> set[tuple[str, int | None]]:
 def trimmed_averages(
     reports: Sequence[Metrics], weights: NDArray[np.int64], f: int
 ) -> dict[str, float | list[float]]:
-    """Average each metric, without the weight f of its highest and of its lowest values.
+    """Average each metric without the weight f at each end; a large f gives the median.
 
-    Args:
-        reports: Of n clients, at least one, all with the same metrics.
-        weights: Shape (n,).
-        f: The weight that may be Byzantine; if that is half or more, the median is left.
+    There must be at least one report, and all reports must contain the same metrics.
     """
     trim = min(f, (int(weights.sum()) - 1) // 2)
     context = Context(trim, np.random.default_rng, weights=weights).without_equal_weights()

@@ -1,4 +1,4 @@
-"""The replies of a framework's clients, combined round by round."""
+"""Collect and aggregate the replies of a framework's clients, round by round."""
 
 import reprlib
 from collections.abc import Callable, Collection, Mapping
@@ -24,25 +24,22 @@ from comlad.fedavg._model import GlobalModel, Trained
 
 
 class RobustAveraging:
-    """Collects the replies of a round, and combines their models and metrics.
+    """The replies of one round, and the aggregation of their models and metrics.
 
-    A round is `start`; `accept` or `reject` for each reply, with weights after `state_samples`;
-    then `next_model` and `average_metrics`. The order of the replies does not matter.
+    Call `start`, then `accept` or `reject` for each reply, then `next_model` and `average_metrics`.
+    With weights, call `state_samples` before `accept`. The order of the replies does not matter.
 
     Args:
-        aggregation: The rule.
-        f: The number or share of the clients asked that may be Byzantine; if `is_weighted`, a share
-            is one of their samples, and of those of all certified clients.
-        warn: Logs a warning.
+        f: The number or fraction of the sampled clients that may be Byzantine. With weights, a
+            fraction refers to the samples of all sampled and all certified clients.
         noun: The framework's word for a client.
-        is_weighted: True if replies count by their numbers of samples.
-        certified: The most samples of each client; others are then rejected.
-        cap: The largest share of the weight for one client.
-        quorum: The fewest accepted replies; default: more than half of the clients asked.
-        rng: A generator or a seed, for rules that draw.
+        is_weighted: True if replies are weighted by their sample counts.
+        certified: The maximum sample count of each client; unlisted clients are rejected.
+        cap: The maximum fraction of the weight for one client.
+        quorum: The minimum number of accepted replies (default: a majority of the sampled clients).
 
     Raises:
-        ConfigError: An argument is invalid, or the rule has no weighted version.
+        ConfigError: An argument is invalid, or the aggregator does not support weights.
     """
 
     def __init__(
@@ -60,58 +57,58 @@ class RobustAveraging:
     ) -> None:
         check_tolerance("f", f)
         require(quorum is None or quorum >= 1, "quorum", quorum, "must be at least 1")
-        require(cap is None or 0 < cap <= 1, "cap", cap, "must be a share above 0, at most 1")
+        require(cap is None or 0 < cap <= 1, "cap", cap, "must be in (0, 1]")
         for key, value in (("samples", certified), ("cap", cap)):
             if value is not None and not is_weighted:
                 raise ConfigError(f"{key} requires sample weights", key=key, code="conflict")
         for client, count in (certified or {}).items():
-            require(
-                is_sample_count(count), f"samples[{client!r}]", count, f"must be {SAMPLE_COUNT}"
-            )
+            hint = f"check the entry for {client!r}"
+            require(is_sample_count(count), "samples", count, f"must be {SAMPLE_COUNT}", hint)
         self._aggregation, self._f, self._warn, self._noun = aggregation, f, warn, noun
         self._is_weighted, self._cap, self._quorum = is_weighted, cap, quorum
         self._certified = {client: int(count) for client, count in (certified or {}).items()}
         self._rng = np.random.default_rng(rng)
-        self._stated: dict[Any, int] = {}  # the first number of each client
-        self._warnings: list[str] = []  # of the last round's weights
-        self._previous: NDArray[np.float64] | None = None  # aggregate
+        self._stated: dict[Any, int] = {}  # the first count that each client reported
+        self._warnings: list[str] = []  # the previous round's warnings about weights
+        self._previous: NDArray[np.float64] | None = None  # the previous aggregate
         self.start(())
         if is_weighted:
             aggregation.check_weighted()
             self._weighting().check(aggregation, "f")
 
     def start(self, asked: Collection[Any]) -> None:
-        """Begin a round of these clients; more may be added to `asked`."""
+        """Start a round with these clients; more may be added to `asked` later."""
         self.asked = set(asked)
         self.accepted: dict[Any, Metrics] = {}
         self._trained: dict[Any, Trained] = {}
         self._rejected: set[Any] = set()
 
     def state_samples(self, client: Any, count: Any, key: str) -> None:
-        """Take the number of samples that a client states under a key; its first one stays.
+        """Record the sample count that a client reports under `key`; only its first count is used.
 
         Raises:
-            MessageError: The client is not certified, or the number is missing or impossible.
+            MessageError: The client is not certified, or the count is missing or invalid.
         """
         if self._certified and client not in self._certified:
-            raise MessageError(f"the {self._noun} is not in samples")
+            raise MessageError(f"the {self._noun} is not listed in `samples`", code="unexpected")
         if count is None:
-            raise MessageError(f"{key}, the number of samples, is missing")
+            raise MessageError(f"{key}, the number of samples, is missing", key=key, code="missing")
         if not is_sample_count(count):
-            raise MessageError(f"{key} is {reprlib.repr(count)}: must be {SAMPLE_COUNT}")
+            found = reprlib.repr(count)
+            raise MessageError(f"{key} must be {SAMPLE_COUNT}, but is {found}", key=key)
         self._stated.setdefault(client, int(count))
 
     def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
-        """Keep a checked reply, unless the client has replied before."""
+        """Keep a validated reply, unless the client has already replied."""
         if client not in self.accepted and client not in self._rejected:
             self.accepted[client] = metrics
             if trained is not None:
                 self._trained[client] = trained
 
     def reject(self, client: Any, reason: MessageError) -> None:
-        """Warn of a malformed reply, and count its client as Byzantine."""
+        """Warn about a malformed reply, and count its client as Byzantine."""
         self._warn(f"the reply of {self._noun} {client} is rejected: {reason}")
-        if client not in self.accepted:  # else its vector would stay, and lower f
+        if client not in self.accepted:  # otherwise f would drop although its vector stays
             self._rejected.add(client)
 
     def next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]] | None:
@@ -125,7 +122,7 @@ class RobustAveraging:
         return None
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
-        """The metrics that all honest clients report, of each client with its weight."""
+        """Each client's values of the metrics that all honest clients report, and its weight."""
         if sum(self._weighting().weights[client] for client in self.accepted) >= 2**63:
             return []
         weights, f = self._weights()
@@ -133,7 +130,7 @@ class RobustAveraging:
         return [(each, int(weights[i])) for i, each in common_metrics(reports, weights, f).items()]
 
     def average_metrics(self) -> dict[str, float | list[float]] | None:
-        """The trimmed mean of each common metric; None without a report."""
+        """The trimmed mean of each common metric; None if there are no reports."""
         if not (common := self.common_metrics()):
             return None
         (reports, kept), (weights, f) = zip(*common, strict=True), self._weights()
@@ -191,7 +188,7 @@ class RobustAveraging:
         if not self._is_weighted:
             return Weighting.of(dict.fromkeys(self.asked, 1), self._f)
         stated, f = {i: self._stated[i] for i in self.asked if i in self._stated}, self._f
-        if f >= 1 and not self._certified:  # rejected without a number, but one of the f
+        if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
             f = max(f - len(self._rejected - stated.keys()), 0)
         return Weighting.of(stated, f, self._certified, self._cap, noun=self._noun)
 

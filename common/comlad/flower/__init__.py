@@ -1,10 +1,8 @@
-"""comlad's aggregation rules in Flower: a strategy in place of `FedAvg`.
+"""A Flower strategy that replaces `FedAvg` with one of comlad's robust aggregators.
 
-    from comlad.flower import RobustStrategy
+from comlad.flower import RobustStrategy
 
-    strategy = RobustStrategy(aggregator="krum", f=2)
-
-Flower is imported when the strategy is first used. The arithmetic is in `comlad.fedavg`.
+strategy = RobustStrategy(aggregator="krum", f=2)
 """
 
 from typing import TYPE_CHECKING, Any
@@ -24,6 +22,6 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] != "flwr":
             raise
-        message = f"{error}: comlad.flower needs Flower: pip install 'comlad[flower]'"
+        message = f"{error}: comlad.flower requires Flower; run pip install 'comlad[flower]'"
         raise ModuleNotFoundError(message, name=error.name) from error
     return RobustStrategy

@@ -1,4 +1,4 @@
-"""The strategy: FedAvg of Flower's message API, with a robust rule in place of the average."""
+"""FedAvg for Flower's message API, with a robust aggregator in place of the average."""
 
 import logging
 from collections.abc import Iterable, Mapping
@@ -15,51 +15,47 @@ from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import BUFFERS, GlobalModel, RobustAveraging, check_buffers, quoted
 from comlad.flower._npy import read_array
 
-# Below Flower's own logger, so that the lines appear among those of Flower.
+# A child of Flower's logger, so that these lines appear in Flower's log.
 logger = logging.getLogger("flwr.comlad")
 
-# The search for the fewest nodes that a rule works for ends here.
+# The upper limit of the search for the minimum number of nodes.
 _MOST_NODES = 10_000
 
 Record = TypeVar("Record")
 
 
 class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed where types are checked
-    """FedAvg with one of comlad's rules in place of the average.
+    """FedAvg with one of comlad's robust aggregators in place of the average.
 
         RobustStrategy("krum", f=2)
         RobustStrategy({"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}, f=0.2)
 
-    The rule is applied to updates, a node's parameters minus the global ones, and the aggregate is
-    added to the global model. Buffers, such as a BatchNorm's running variances, are kept from the
-    rule and get the median.
+    The aggregator receives each node's parameters minus the global ones, and its result is added to
+    the global model. Buffers, such as BatchNorm's running variances, use the median instead.
+    Metrics use a mean that trims f values, or the Byzantine weight, at each end.
 
-    A malformed reply is rejected with a warning that names the node, counts as one of the f, and
-    the round goes on without it. A round whose replies are too few leaves the model as it is.
-
-    Metrics are averaged without the f highest and the f lowest values of each; with weights,
-    without the samples that may be Byzantine at each end.
+    A malformed reply is rejected with a warning and counts toward f. A round with too few replies
+    leaves the model unchanged.
 
     Args:
-        aggregator: The rule's kind, its table as in an experiment file, or the rule itself.
-        f: How many of the nodes asked in a round may be Byzantine: a number, or a share. With
-            weights a share is one of their samples, and a number covers the largest nodes.
-        weights: "samples": a node counts as many times as it has samples, by the first number that
-            it states; None: all count once.
-        samples: The certified number of samples by node id. A node that states more gets this
-            weight, other nodes are rejected, and a share f is one of all these samples.
-        cap: The largest share of the weight that one node gets, whatever it states.
-        buffers: A regular expression that is found in the names of arrays which are statistics and
-            no parameters; default: running means and variances.
-        quorum: The fewest accepted replies of a round; default: more than half of the nodes asked.
-        rng: A generator or a seed, for rules that draw; default: new random numbers.
-        options: Those of `FedAvg`. `min_train_nodes` is by default the fewest nodes for which the
-            rule works. A function for metrics gets those that honest nodes have in common, and
-            the weight of each node under `weighted_by_key`.
+        aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
+        f: The number or fraction of a round's nodes that may be Byzantine. With weights, a fraction
+            refers to the samples, and a number covers the largest nodes.
+        weights: "samples" weights each node by the first sample count that it reports. None weights
+            all nodes equally.
+        samples: Certified sample counts by node ID, which limit each node's weight. Unlisted nodes
+            are rejected, and a fractional f refers to the sum of these counts.
+        cap: The maximum fraction of the weight for one node.
+        buffers: A regular expression that matches part of each buffer's name (default: running
+            means and variances).
+        quorum: The minimum number of accepted replies (default: a majority of the sampled nodes).
+        rng: A generator or a seed for randomized aggregators (default: unseeded).
+        options: The options of `FedAvg`. `min_train_nodes` defaults to the minimum that the
+            aggregator requires. A custom metrics function receives the metrics that all honest
+            nodes report, with each node's weight under `weighted_by_key`.
 
     Raises:
-        ConfigError: The rule or an argument is invalid, or the rule does not work for this f and
-            `min_train_nodes`.
+        ConfigError: An argument is invalid, or `min_train_nodes` is too small for f.
     """
 
     def __init__(
@@ -79,7 +75,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         check_buffers(buffers)
         self.aggregation = Aggregation.of(aggregator)
         self.f, self.weights, self.samples, self.buffers = f, weights, samples, buffers
-        # One for each phase, since nodes evaluate on other numbers of samples.
+        # One per phase, because training and evaluation have different sample counts.
         self._training, self._evaluation = (
             RobustAveraging(
                 self.aggregation,
@@ -101,7 +97,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         if (reason := self._shortfall(nodes)) is not None:
             raise ConfigError(reason, key="f", code="too-few-replies")
         super().__init__(**options)
-        self._own_metrics = {
+        self._custom_metrics = {
             self._training: options.get("train_metrics_aggr_fn"),
             self._evaluation: options.get("evaluate_metrics_aggr_fn"),
         }
@@ -111,7 +107,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def summary(self) -> None:
         """Log the settings, as Flower's strategies do."""
         logger.info("\t├──> Robust aggregation:")
-        logger.info("\t│\t├── Rule: %s", self.aggregation)
+        logger.info("\t│\t├── Aggregator: %s", self.aggregation)
         logger.info("\t│\t├── Byzantine nodes, f: %s", self.f)
         logger.info("\t│\t└── Weights: %s", self.weights or "equal")
         super().summary()
@@ -158,11 +154,11 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         replies: Iterable[Message],
         model: GlobalModel | None = None,
     ) -> None:
-        """Accept or reject each reply; with a model, a reply must have arrays like it."""
+        """Accept or reject each reply; if a model is given, the reply's arrays must match it."""
         self._round = server_round
         for reply in replies:
             node = reply.metadata.src_node_id
-            if reply.has_error():  # also that of a node that was lost
+            if reply.has_error():  # includes nodes that disconnected
                 self._warn(f"node {node} failed: {quoted(str(reply.error.reason))}")
                 continue
             try:
@@ -177,7 +173,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     ) -> None:
         metrics, trained = dict(_only(content.metric_records, "MetricRecord")), None
         stated = metrics.pop(self.weighted_by_key, None)
-        if self.samples and model is None:  # no number of test samples is certified
+        if self.samples and model is None:  # test sample counts are not certified
             stated = self.samples.get(node)
         if self.weights is not None:
             averaging.state_samples(node, stated, f"metric {self.weighted_by_key!r}")
@@ -187,7 +183,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         averaging.accept(node, metrics, trained)
 
     def _average_metrics(self, averaging: RobustAveraging) -> MetricRecord | None:
-        if (average := self._own_metrics[averaging]) is None:
+        if (average := self._custom_metrics[averaging]) is None:
             averages = averaging.average_metrics()
             return None if averages is None else MetricRecord(averages)
         key = self.weighted_by_key
@@ -212,5 +208,5 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
 
 def _only(records: Mapping[str, Record], kind: str) -> Record:
     if len(records) != 1:
-        raise MessageError(f"it has {len(records)} records of type {kind}: must be one")
+        raise MessageError(f"it has {len(records)} records of type {kind}, expected one")
     return next(iter(records.values()))

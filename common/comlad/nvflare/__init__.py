@@ -1,4 +1,4 @@
-"""comlad's aggregation rules in NVIDIA FLARE: an aggregator for its FedAvg recipes.
+"""A robust aggregator for the FedAvg recipes of NVIDIA FLARE.
 
 from comlad.nvflare import RobustAggregator
 
@@ -10,7 +10,7 @@ try:
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "nvflare":
         raise
-    message = f"{error}: comlad.nvflare needs NVFlare: pip install 'comlad[nvflare]'"
+    message = f"{error}: comlad.nvflare requires NVFlare; run pip install 'comlad[nvflare]'"
     raise ModuleNotFoundError(message, name=error.name) from error
 
 __all__ = ["RobustAggregator"]

@@ -1,4 +1,4 @@
-"""The aggregator: NVFlare's `ModelAggregator`, with a robust rule in place of the average."""
+"""An NVFlare `ModelAggregator` with a robust aggregator in place of the average."""
 
 import logging
 from collections.abc import Mapping
@@ -20,43 +20,43 @@ from comlad.config import require
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import BUFFERS, GlobalModel, RobustAveraging, check_buffers, quoted
 
-# Below NVFlare's own logger, so that the lines appear among those of NVFlare.
+# A child of NVFlare's logger, so that these lines appear in NVFlare's log.
 logger = logging.getLogger("nvflare.comlad")
 
 
 class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no types here
-    """One of comlad's rules in place of the average of NVFlare's FedAvg.
+    """One of comlad's robust aggregators in place of the average in NVFlare's FedAvg.
 
         RobustAggregator("median", f=1)
         RobustAggregator("trimmed-mean", f=0.2, samples={"site-1": 752, "site-2": 255, …})
 
-    The rule is applied to the parameters of a client minus those of the global model, whether
-    clients send whole models or differences. Buffers get the median. Metrics are averaged without
-    their highest and lowest values. The result is always a whole model of the global one's types.
+    The aggregator receives each client's parameters minus the global ones, whether clients send
+    full models or differences. Buffers use the median, and metrics use a trimmed mean. The result
+    is always a full model with the global model's dtypes.
 
-    A malformed reply is rejected with a warning that names the client, and counts as Byzantine. A
-    round whose replies are too few leaves the model as it is.
+    A malformed reply is rejected with a warning and counts toward f. A round with too few replies
+    leaves the model unchanged.
 
     Args:
-        rule: The rule's kind, its table as in an experiment file, or the rule itself.
-        f: How many clients may be Byzantine: a number, or a share. With `samples` a share is one of
-            the samples, and a number covers the largest clients.
-        samples: The number of samples of each client by its name, which is its weight; other
-            clients are rejected. "steps": the weight is the first NUM_STEPS_CURRENT_ROUND that a
-            client states, which may be false. None: all have the same weight.
-        cap: The largest share of the weight that one client gets.
-        buffers: A regular expression that is found in the names of arrays which are statistics and
-            no parameters; default: running means and variances.
-        quorum: The fewest accepted replies of a round; default: more than half of those asked.
-        seed: For rules that draw; default: new random numbers.
+        aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
+        f: The number or fraction of the clients that may be Byzantine. With `samples`, a fraction
+            refers to the samples, and a number covers the largest clients.
+        samples: The sample count of each client by name; unlisted clients are rejected. "steps"
+            weights each client by the first NUM_STEPS_CURRENT_ROUND that it reports, which may be
+            false. None weights all clients equally.
+        cap: The maximum fraction of the weight for one client.
+        buffers: A regular expression that matches part of each buffer's name (default: running
+            means and variances).
+        quorum: The minimum number of accepted replies (default: a majority of the sampled clients).
+        seed: The seed for randomized aggregators (default: unseeded).
 
     Raises:
-        ConfigError: The rule or an argument is invalid, or f clients have half of the samples.
+        ConfigError: An argument is invalid, or f clients hold at least half of the samples.
     """
 
     def __init__(
         self,
-        rule: str | Mapping[str, object] | Aggregator | Aggregation,
+        aggregator: str | Mapping[str, object] | Aggregator | Aggregation,
         f: int | float,
         samples: Mapping[str, int] | Literal["steps"] | None = None,
         *,
@@ -66,12 +66,13 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         seed: int | None = None,
     ) -> None:
         super().__init__()
-        aggregation = Aggregation.of(rule)
-        right = "must be another: it trusts a device by its number, and clients have names"
-        require(not isinstance(aggregation.rule, UsesTrustedDevice), "rule", rule, right)
+        aggregation = Aggregation.of(aggregator)
+        if isinstance(aggregation.rule, UsesTrustedDevice):
+            message = "a trusted device is identified by number, but NVFlare clients have names"
+            raise ConfigError(message, key="aggregator", code="conflict")
         certified = samples if isinstance(samples, Mapping) else None
-        right = 'must be numbers of samples by the names of the clients, "steps" or None'
-        require(bool(certified) or samples in (None, "steps"), "samples", samples, right)
+        is_valid = bool(certified) or samples in (None, "steps")
+        require(is_valid, "samples", samples, 'must be counts by client name, "steps" or None')
         check_buffers(buffers)
         self._averaging = RobustAveraging(
             aggregation,
@@ -84,9 +85,9 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
             quorum=quorum,
             rng=seed,
         )
-        # NVFlare writes the attributes with the names of the arguments to the job's JSON files,
-        # from which the server makes its aggregator. They must be of Python's own types.
-        self.rule, self.buffers = aggregation.to_table(), buffers
+        # NVFlare serializes the attributes that are named like the arguments to the job's JSON files, and
+        # the server rebuilds the aggregator from them. They must have built-in types.
+        self.aggregator, self.buffers = aggregation.to_table(), buffers
         self.f, self.cap, self.quorum, self.seed = (
             np.asarray(value).item() for value in (f, cap, quorum, seed)
         )
@@ -94,7 +95,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._sent: dict[str, Any] = {}  # the global model of this round
 
     def handle_event(self, event_type: str, fl_ctx: FLContext) -> None:
-        """Note the model that is sent to a client; warn if NVFlare selects a best model."""
+        """Record the model that is sent to a client, and warn if NVFlare selects a best model."""
         super().handle_event(event_type, fl_ctx)
         if event_type == AppEventType.BEFORE_TRAIN_TASK:
             self._averaging.asked.add(fl_ctx.get_peer_context().get_identity_name())
@@ -104,7 +105,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         elif event_type == AppEventType.GLOBAL_BEST_MODEL_AVAILABLE:
             logger.warning(
                 "NVFlare selects the best model by the plain mean of the clients' metrics, which "
-                'one client can decide: use the last model, and give the recipe key_metric=""'
+                'one client can control; use the last model, and pass key_metric="" to the recipe'
             )
 
     def reset_stats(self) -> None:
@@ -128,16 +129,12 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
             self._averaging.accept(client, _metrics(model.metrics), trained)
 
     def accept(self, shareable: Any, fl_ctx: FLContext) -> bool:
-        """Refuse workflows such as ScatterAndGather, in which a reply would name its own client."""
-        raise ConfigError("RobustAggregator needs NVFlare's FedAvg workflow or a FedAvg recipe")
+        """Refuse workflows such as ScatterAndGather, in which a client can forge its name."""
+        raise ConfigError("RobustAggregator requires a FedAvg workflow or recipe", code="conflict")
 
     def aggregate_model(self) -> FLModel:
-        """The next global model, with the metrics.
-
-        Raises:
-            ConfigError: The job has no global model of floats and integers.
-        """
-        params = dict(self._sent)  # also after a skipped round: an empty result would replace it
+        """The next global model and the metrics; raises ConfigError if the job has no model."""
+        params = dict(self._sent)  # a skipped round must return the old model, not an empty one
         for name, array in (self._averaging.next_model(self._model()) or {}).items():
             params[name] = getattr(params[name], "new_tensor", np.asarray)(array)
         metrics = self._averaging.average_metrics() or None
@@ -145,30 +142,34 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
 
     def _model(self) -> GlobalModel:
         if not self._sent:
-            raise ConfigError("the clients were sent no model: give the recipe an initial one")
+            raise ConfigError(
+                "the job has no model; give the recipe an initial one", code="missing"
+            )
         return GlobalModel(_arrays(self._sent), self.buffers)
 
 
 def _arrays(params: object) -> dict[str, NDArray[Any]]:
-    """Named arrays or tensors as numpy's; raises MessageError for anything else."""
+    """Convert named arrays or tensors to numpy; raises MessageError for anything else."""
     if not isinstance(params, Mapping):
-        raise MessageError(f"params is a {type(params).__name__}: must be arrays by name")
+        message = f"params is a {type(params).__name__}, expected a dictionary of arrays"
+        raise MessageError(message, key="params", code="wrong-type")
     try:
         return {str(name): _array(value) for name, value in params.items()}
     except (TypeError, ValueError, RuntimeError) as error:
-        raise MessageError(f"params must be arrays: {quoted(str(error))}") from error
+        message = f"params must be arrays: {quoted(str(error))}"
+        raise MessageError(message, key="params", code="wrong-type") from error
 
 
 def _array(value: Any) -> NDArray[Any]:
     if hasattr(value, "materialize"):  # NVFlare keeps it on disk
         value = value.materialize()
-    if hasattr(value, "detach"):  # a tensor of PyTorch
+    if hasattr(value, "detach"):  # a PyTorch tensor
         value = (value.float() if "bfloat16" in str(value.dtype) else value).numpy(force=True)
     return np.asarray(value)
 
 
 def _metrics(metrics: object) -> dict[str, float]:
-    """The metrics of a reply that are single numbers."""
+    """The metrics of a reply that are scalars."""
     numbers = {}
     for name, value in metrics.items() if isinstance(metrics, Mapping) else ():
         with suppress(TypeError, ValueError, OverflowError):

@@ -1,4 +1,4 @@
-"""Steps: how the server updates the model with the aggregate."""
+"""Optimizers: the server's steps, and the optimizers of a device's local steps."""
 
 from comlad.config import Registry
 from comlad.steps._adam import Adam

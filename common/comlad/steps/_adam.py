@@ -5,9 +5,8 @@ from math import sqrt
 
 import numpy as np
 
-from comlad.config import require
 from comlad.process.memory import recycled
-from comlad.steps._base import ScheduledStep, blocks
+from comlad.steps._base import ScheduledStep, blocks, check_adam, check_weight_decay
 from comlad.steps._protocol import StepState, Vector
 
 _MEAN, _SQUARES, _COUNT = "mean", "squares", "count"  # m, v, k
@@ -15,20 +14,20 @@ _MEAN, _SQUARES, _COUNT = "mean", "squares", "count"  # m, v, k
 
 @dataclass(frozen=True, slots=True)
 class Adam(ScheduledStep):
-    """Adam, and with weight decay AdamW, as in PyTorch.
+    """Adam, or AdamW if weight decay is set, as in PyTorch.
 
-    Kingma and Ba, ICLR 2015, arXiv 1412.6980. In the k-th step
+    Kingma and Ba, ICLR 2015, arXiv 1412.6980. Step k computes
 
         m ← β₁ m + (1 − β₁) g_t,  v ← β₂ v + (1 − β₂) g_t²,
         x_{t+1} = (1 − γ_t λ) x_t − γ_t m' / (√v' + ε),  m' = m / (1 − β₁ᵏ),  v' = v / (1 − β₂ᵏ).
 
-    m and v start at zero. The weight decay λ is decoupled from the gradient (Loshchilov and
-    Hutter, ICLR 2019, arXiv 1711.05101).
+    m and v start at zero. The weight decay is decoupled from the gradient (Loshchilov and Hutter,
+    ICLR 2019, arXiv 1711.05101).
 
     Args:
-        beta1: β₁.
-        beta2: β₂.
-        epsilon: ε.
+        beta1: β₁, the decay rate of the first moment.
+        beta2: β₂, the decay rate of the second moment.
+        epsilon: ε, for numerical stability.
         weight_decay: λ.
     """
 
@@ -39,12 +38,8 @@ class Adam(ScheduledStep):
 
     def __post_init__(self) -> None:
         ScheduledStep.__post_init__(self)
-        for key in ("beta1", "beta2"):
-            beta = getattr(self, key)
-            require(0 <= beta < 1, key, beta, "must be from 0 up and below 1")
-        epsilon, weight_decay = self.epsilon, self.weight_decay
-        require(0 < epsilon < np.inf, "epsilon", epsilon, "must be a positive number")
-        require(0 <= weight_decay < np.inf, "weight_decay", weight_decay, "must be from 0 up")
+        check_adam(self.beta1, self.beta2, self.epsilon)
+        check_weight_decay(self.weight_decay)
 
     def __call__(
         self,
@@ -54,11 +49,11 @@ class Adam(ScheduledStep):
         state: StepState,
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
-        """Take a `Step`; x_{t+1} is written to `out`, if given, which may be the aggregate."""
+        """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
         rate, zeros = self.rate(round), np.broadcast_to(0.0, model.shape)
         last_mean, last_squares = state.get(_MEAN, zeros), state.get(_SQUARES, zeros)
-        count = state.get(_COUNT, np.zeros(1)) + 1  # k is not t, which also counts skipped rounds
-        # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), with less work for each coordinate.
+        count = state.get(_COUNT, np.zeros(1)) + 1  # unlike t, k does not count skipped rounds
+        # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), which is cheaper per coordinate.
         root = sqrt(1 - self.beta2 ** float(count[0]))
         scale, epsilon = rate * root / (1 - self.beta1 ** float(count[0])), self.epsilon * root
         mean, squares = (recycled(len(model), model.dtype) for _ in range(2))

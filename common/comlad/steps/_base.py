@@ -1,4 +1,4 @@
-"""Learning rate schedules, and the blocks in which steps update the model."""
+"""Learning rate schedules, and the parameter checks and blocking that optimizers share."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -7,22 +7,22 @@ from typing import Self
 
 from comlad.config import require
 
-# Coordinates that a step updates at a time, so that temporaries stay in the processor's cache.
+# The number of coordinates that a step updates at a time, so that temporaries stay in the cache.
 _BLOCK = 2**15
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduledStep:
-    """The learning rate γ_t in round t = 0, 1, …, with schedules; several are multiplied.
+    """A step with a learning rate γ_t in round t = 0, 1, …; multiple schedules are multiplied.
 
     Args:
-        learning_rate: γ, for the gradient of the mean loss, ∇F/N, which the aggregate estimates.
-        decay: 1/t decay: γ_t = γ / (1 + decay · t).
-        milestones: Step decay: the rounds in which γ_t is multiplied by `factor`, for good.
-        factor: The factor at each milestone.
-        cosine: Cosine decay to zero, γ_t = γ (1 + cos(πt/T)) / 2, over T rounds; true: over all
-            rounds of the run.
-        warmup: Rounds in which γ_t rises linearly, from γ / warmup to γ.
+        learning_rate: γ. The aggregate estimates the gradient of the mean loss, ∇F/N.
+        decay: Inverse-time decay of the learning rate: γ_t = γ / (1 + decay · t).
+        milestones: Step decay: the rounds at which the learning rate is multiplied by `factor`.
+        factor: The multiplier at each milestone.
+        cosine: The number of rounds T of cosine decay, γ_t = γ (1 + cos(πt/T)) / 2; true means the
+            whole run.
+        warmup: The number of rounds in which γ_t rises linearly from γ / warmup to γ.
     """
 
     learning_rate: float
@@ -35,12 +35,12 @@ class ScheduledStep:
     def __post_init__(self) -> None:
         rate, decay, first = self.learning_rate, self.decay, min(self.milestones, default=1)
         require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
-        require(0 <= decay < inf, "decay", decay, "must be a number from 0 up")
-        require(first >= 1, "milestones", list(self.milestones), "must be rounds from 1 up")
+        require(0 <= decay < inf, "decay", decay, "must be finite and at least 0")
+        require(first >= 1, "milestones", list(self.milestones), "must all be at least 1")
         require(0 < self.factor < inf, "factor", self.factor, "must be a positive number")
-        requirement = "must be true, false or a number of rounds from 1 up"
+        requirement = "must be true, false or a positive number of rounds"
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
-        require(self.warmup >= 0, "warmup", self.warmup, "must be a number of rounds from 0 up")
+        require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
 
     def resolved(self, rounds: int) -> Self:
         return replace(self, cosine=rounds) if self.cosine is True else self
@@ -59,6 +59,15 @@ class ScheduledStep:
 
 
 def blocks(dimension: int) -> Iterator[slice]:
-    """Slices of so many coordinates, one after the other."""
-    for start in range(0, dimension, _BLOCK):
-        yield slice(start, start + _BLOCK)
+    """Split `dimension` coordinates into consecutive cache-sized slices."""
+    return (slice(start, start + _BLOCK) for start in range(0, dimension, _BLOCK))
+
+
+def check_adam(beta1: float, beta2: float, epsilon: float) -> None:
+    for key, beta in (("beta1", beta1), ("beta2", beta2)):
+        require(0 <= beta < 1, key, beta, "must be in [0, 1)")
+    require(0 < epsilon < inf, "epsilon", epsilon, "must be a positive number")
+
+
+def check_weight_decay(decay: float) -> None:
+    require(0 <= decay < inf, "weight_decay", decay, "must be finite and at least 0")

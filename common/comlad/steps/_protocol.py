@@ -1,4 +1,4 @@
-"""The interface of steps."""
+"""The interface of the server's optimizer step."""
 
 from collections.abc import Mapping
 from typing import Protocol, Self, runtime_checkable
@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 Vector = NDArray[np.float64]
 
-# What a step keeps between rounds, such as a momentum: arrays by name.
+# The named arrays that a step keeps between rounds, such as its momentum.
 StepState = Mapping[str, Vector]
 
 
@@ -18,12 +18,11 @@ class Step(Protocol):
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState
     ) -> tuple[Vector, StepState]:
-        """x_{t+1} and the new state, from x_t, the aggregate g_t, t and the state.
+        """Compute x_{t+1} and the new state from x_t, the aggregate g_t, the round t and the state.
 
-        All vectors have shape (Q,) and the model's type: float64, or float32 for a neural network.
-        The state is empty before the first step. Model and state must be new arrays: x_t may still
-        be on its way to devices, and if x_{t+1} is not finite, the server keeps x_t and the earlier
-        state.
+        All vectors have shape (Q,) and the model's dtype. The state is empty before the first step.
+        Return new arrays: x_t may still be in transit to devices, and the server keeps x_t and the
+        old state if x_{t+1} is not finite.
         """
 
 
@@ -32,4 +31,4 @@ class DependsOnRounds(Protocol):
     """A step with a parameter whose default is derived from the number of rounds."""
 
     def resolved(self, rounds: int) -> Self:
-        """The step with that parameter set, for a run of so many rounds."""
+        """A copy of the step with that parameter set for a run of this length."""

@@ -5,8 +5,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from comlad.config import require
+from comlad.errors import ConfigError
 from comlad.process.memory import recycled
-from comlad.steps._base import ScheduledStep, blocks
+from comlad.steps._base import ScheduledStep, blocks, check_weight_decay
 from comlad.steps._protocol import StepState, Vector
 
 _MOMENTUM = "momentum"  # m
@@ -16,15 +17,15 @@ _MOMENTUM = "momentum"  # m
 class Sgd(ScheduledStep):
     """Gradient descent: x_{t+1} = x_t − γ_t g_t (LAD, eq. 7), optionally with momentum.
 
-    Momentum µ and weight decay λ are those of `torch.optim.SGD`:
+    Momentum and weight decay work as in `torch.optim.SGD`:
 
-        g ← g_t + λ x_t,  m ← µ m + g,  x_{t+1} = x_t − γ_t m,
+        g ← g_t + λ x_t,  m ← µ m + g,  x_{t+1} = x_t − γ_t m.
 
-    or x_t − γ_t (g + µ m) with Nesterov's momentum. m starts at zero.
+    With Nesterov momentum, x_{t+1} = x_t − γ_t (g + µ m). m starts at zero.
 
     Args:
-        momentum: µ.
-        nesterov: Whether the momentum is Nesterov's.
+        momentum: µ, the weight of the previous m.
+        nesterov: If true, use Nesterov momentum.
         weight_decay: λ.
     """
 
@@ -34,11 +35,10 @@ class Sgd(ScheduledStep):
 
     def __post_init__(self) -> None:
         ScheduledStep.__post_init__(self)
-        momentum, weight_decay = self.momentum, self.weight_decay
-        require(0 <= momentum < 1, "momentum", momentum, "must be from 0 up and below 1")
-        requirement = "must be false without a momentum"
-        require(not self.nesterov or momentum > 0, "nesterov", self.nesterov, requirement)
-        require(0 <= weight_decay < np.inf, "weight_decay", weight_decay, "must be from 0 up")
+        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
+        if self.nesterov and not self.momentum:
+            raise ConfigError("nesterov requires momentum > 0", key="nesterov", code="conflict")
+        check_weight_decay(self.weight_decay)
 
     @property
     def is_plain(self) -> bool:
@@ -53,7 +53,7 @@ class Sgd(ScheduledStep):
         state: StepState,
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
-        """Take a `Step`; x_{t+1} is written to `out`, if given, which may be the aggregate."""
+        """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
         rate, momentum = self.rate(round), self.momentum
         if self.is_plain and out is None:
             step = rate * aggregate

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 import pytest
 from document_text import files_in
+from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
 
 from comlad.aggregation import aggregate
 from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
-from comlad.errors import ConfigError
 
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
@@ -39,7 +39,7 @@ def test_sends_what_it_sends_in_a_run(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", sorted(NEED_A_RUN))
 def test_refuses_what_needs_a_run(kind: str) -> None:
-    with pytest.raises(ConfigError, match=r"only a run has|sends nothing|changes data"):
+    with raises("conflict"):
         attack(HONEST, kind, f=2, state=AttackState())
 
 
@@ -61,28 +61,28 @@ def test_keeps_state_between_steps() -> None:
     sent = [attack(HONEST, "replay", f=1, own=[own], state=state)[0] for own in HONEST[:3]]
 
     assert np.array_equal(sent, HONEST[[0, 0, 1]])
-    with pytest.raises(ConfigError, match="state is missing"):
+    with raises("missing", "state"):
         attack(HONEST, "replay", f=1)
 
 
 def test_warns_of_no_effect() -> None:
-    with pytest.warns(UserWarning, match="f = 2 of n = 10 devices gives z = 0"):
+    with pytest.warns(UserWarning, match="z = 0"):
         attack(HONEST, "alie", f=2)
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"),
+    ("changes", "code", "key"),
     [
-        ({"honest_vectors": HONEST[0]}, "shape of honest_vectors"),
-        ({"own": HONEST}, r"must be \(4, 6\)"),
-        ({"f": 1.5}, "whole number"),
-        ({"zz": 1}, "unknown key 'zz'"),
-        ({"kind": "opt-ipm"}, "aggregator is missing"),
-        ({"kind": SignFlip(), "factor": 2}, "must be given to the attack's class"),
+        ({"honest_vectors": HONEST[0]}, "invalid-value", "honest_vectors.shape"),
+        ({"own": HONEST}, "invalid-value", "own.shape"),
+        ({"f": 1.5}, "invalid-value", "f"),
+        ({"zz": 1}, "unknown-name", "zz"),
+        ({"kind": "opt-ipm"}, "missing", "aggregator"),
+        ({"kind": SignFlip(), "factor": 2}, "conflict", "factor"),
     ],
 )
-def test_refuses_malformed_arguments(changes: dict[str, Any], reason: str) -> None:
-    with pytest.raises(ConfigError, match=reason):
+def test_refuses_malformed_arguments(changes: dict[str, Any], code: Any, key: str) -> None:
+    with raises(code, key):
         attack(**{"honest_vectors": HONEST, "kind": "alie", "f": 4, **changes})
 
 

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 import tomli_w
-from samples import config_error, small, tables
+from expected_errors import raises
+from samples import small, tables
 
 from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
 from comlad.attacks import (
@@ -15,7 +16,6 @@ from comlad.attacks import (
     OptimalALittleIsEnough,
     OptimalInnerProductManipulation,
 )
-from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, write_experiment
 
 RULE = Aggregation(TrimmedMean(1), (NearestNeighborMixing(),))
@@ -57,36 +57,27 @@ def test_the_defaults_are_written_with_the_experiment(kind: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("table", "right"),
-    [
-        ({"kind": "opt-alie"}, "aggregator is missing: give a table"),
-        ({"kind": "opt-ipm", "aggregator": {}}, "f is missing: give a whole number"),
-    ],
+    ("table", "key"),
+    [({"kind": "opt-alie"}, "aggregator"), ({"kind": "opt-ipm", "aggregator": {}}, "f")],
 )
-def test_without_an_experiment_they_must_be_given(table: dict[str, Any], right: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_without_an_experiment_they_must_be_given(table: dict[str, Any], key: str) -> None:
+    with raises("missing", key):
         ATTACKS.read(table)
-
-    assert str(caught.value) == f"(kind {table['kind']!r}) {right}"
 
 
 @pytest.mark.parametrize(
-    ("attack", "right"),
+    ("keys", "code", "key"),
     [
+        ({"aggregator": {"kind": "meen"}}, "unknown-name", "aggregator.kind"),
         (
-            {"kind": "opt-alie", "aggregator": {"kind": "meen"}},
-            "[attack] (kind 'opt-alie') aggregator unknown aggregator 'meen': did you mean 'mean'?",
+            {"aggregator": {"before": [{"kind": "nnm", "x": 1}]}},
+            "unknown-name",
+            "aggregator.before.x",
         ),
-        (
-            {"kind": "opt-alie", "aggregator": {"before": [{"kind": "nnm", "x": 1}]}},
-            "[attack] (kind 'opt-alie') aggregator before (kind 'nnm') unknown key 'x'",
-        ),
-        (
-            {"kind": "opt-alie", "aggregator": "mean"},
-            "[attack] (kind 'opt-alie') aggregator = 'mean': must be a table",
-        ),
-        ({"kind": "alie", "f": 1.5}, "[attack] (kind 'alie') f = 1.5: must be a whole number"),
+        ({"aggregator": "mean"}, "wrong-type", "aggregator"),
+        ({"f": 1.5}, "wrong-type", "f"),
     ],
 )
-def test_errors_name_the_key(attack: dict[str, Any], right: str) -> None:
-    assert config_error(tables(attack=attack)).startswith(right)
+def test_errors_name_the_key(keys: dict[str, Any], code: Any, key: str) -> None:
+    with raises(code, f"attack.{key}"):
+        read_experiment(tables(attack={"kind": "opt-alie", **keys}))

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from attack_samples import ATTACKS_TO_TRY, attack_of, regression_view, view_after, view_of
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import dense, fresh_rng, name_of
 
@@ -21,7 +22,6 @@ from comlad.attacks import (
     UsesHonestVectors,
     View,
 )
-from comlad.errors import ConfigError
 
 SENDS_NOTHING = [{"kind": "crash"}]
 MAY_SEND_NAN = ["non-finite", "bit-flip"]
@@ -107,7 +107,7 @@ class TestEveryAttack:
         assert ATTACKS.read(ATTACKS.write(attack)) == attack
 
     def test_documents_what_the_attacker_must_know(self, table: dict[str, Any]) -> None:
-        assert "\n    The attacker must know: " in (ATTACKS.lookup(table["kind"]).__doc__ or "")
+        assert "\n    Attacker knowledge: " in (ATTACKS.lookup(table["kind"]).__doc__ or "")
 
     def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)
@@ -160,48 +160,32 @@ def test_states_of_attacks_are_deterministic_and_do_not_grow(table: dict[str, An
     assert all(array.dtype == np.float64 for array in late.values())
 
 
-FINITE = "must be a finite number"
-FROM_1 = "must be a finite number from 1 up"
-
-
 @pytest.mark.parametrize(
-    ("kind", "key", "value", "right"),
+    ("kind", "key", "values"),
     [
-        *(("sign-flip", "factor", value, FINITE) for value in (math.nan, math.inf, -math.inf)),
-        *(("gradient-ascent", "factor", value, FROM_1) for value in (0.5, -1.0, math.inf)),
-        ("ipm", "epsilon", math.nan, FINITE),
-        ("foe", "tau", math.nan, FINITE),
-        *(
-            ("norm-hiding", "beta", value, "must be a fraction from 0 to below 1")
-            for value in (-0.1, 1.0)
-        ),
-        ("norm-hiding", "f", -1, "must be at least 0"),
-        ("constant", "value", math.nan, FINITE),
-        *(
-            ("gaussian", "deviation", value, "must be a finite number from 0 up")
-            for value in (-1.0, math.inf)
-        ),
-        ("crash", "since", -1, "must be a round, from 0 up"),
-        ("straggler", "delay", 0, "must be at least 1 round"),
-        ("replay", "delay", 0, "must be at least 1 round"),
-        *(
-            ("bit-flip", "rate", value, "must be above 0 and at most 1")
-            for value in (0.0, 1.1, math.nan)
-        ),
-        ("partial-corruption", "factor", math.nan, FINITE),
-        *(("quantizer-range", "factor", value, FROM_1) for value in (0.5, -2.0, math.nan)),
-        ("alie", "f", -1, "must be at least 0"),
-        ("alie", "z", math.nan, FINITE),
-        ("mimic", "warmup", 0, "must be at least 1 round"),
-        *(
-            ("min-max", "start", value, "must be a positive number")
-            for value in (0.0, math.inf, math.nan)
-        ),
-        ("min-sum", "start", -1.0, "must be a positive number"),
+        ("sign-flip", "factor", (math.nan, math.inf, -math.inf)),
+        ("gradient-ascent", "factor", (0.5, -1.0, math.inf)),
+        ("ipm", "epsilon", (math.nan,)),
+        ("foe", "tau", (math.nan,)),
+        ("norm-hiding", "beta", (-0.1, 1.0)),
+        ("norm-hiding", "f", (-1,)),
+        ("constant", "value", (math.nan,)),
+        ("gaussian", "deviation", (-1.0, math.inf)),
+        ("crash", "since", (-1,)),
+        ("straggler", "delay", (0,)),
+        ("replay", "delay", (0,)),
+        ("bit-flip", "rate", (0.0, 1.1, math.nan)),
+        ("partial-corruption", "factor", (math.nan,)),
+        ("quantizer-range", "factor", (0.5, -2.0, math.nan)),
+        ("alie", "f", (-1,)),
+        ("alie", "z", (math.nan,)),
+        ("lone", "momentum", (-0.1, 1.0)),
+        ("mimic", "warmup", (0,)),
+        ("min-max", "start", (0.0, math.inf, math.nan)),
+        ("min-sum", "start", (-1.0,)),
     ],
 )
-def test_invalid_parameters_are_refused(kind: str, key: str, value: float, right: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        ATTACKS.lookup(kind)(**{key: value})
-
-    assert str(caught.value) == f"{key} = {value}: {right}"
+def test_invalid_parameters_are_refused(kind: str, key: str, values: tuple[float, ...]) -> None:
+    for value in values:
+        with raises("invalid-value", key):
+            ATTACKS.lookup(kind)(**{key: value})

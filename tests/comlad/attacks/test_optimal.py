@@ -11,8 +11,7 @@ from samples import fresh_rng
 
 from comlad.aggregation import Aggregation, Context, Mean, TrimmedMean
 from comlad.attacks import OptimalALittleIsEnough, OptimalInnerProductManipulation
-from comlad.attacks._optimal import maximise
-from comlad.errors import ConfigError
+from comlad.attacks._optimal import maximize
 
 Vector = NDArray[np.float64]
 
@@ -40,7 +39,7 @@ class TestMaximise:
             tried.append(x)
             return x
 
-        assert maximise(rising, 6) == 310
+        assert maximize(rising, 6) == 310
         assert tried == [0, 10, 30, 70, 150, 310]
 
     def test_shrinks_its_step_after_the_first_smaller_value(self) -> None:
@@ -50,7 +49,7 @@ class TestMaximise:
             tried.append(x)
             return -abs(x - 12)
 
-        best = maximise(hill, 8)
+        best = maximize(hill, 8)
 
         # 0 and 10 are good, 30 is not; then steps of 16, 12.8, … from the best.
         assert tried == pytest.approx([0, 10, 30, 26, 22.8, 20.24, 18.192, 16.5536])
@@ -63,17 +62,17 @@ class TestMaximise:
             tried.append(x)
             return -abs(x - 7)
 
-        best = maximise(hill, 4)
+        best = maximize(hill, 4)
 
         # 10 is better than 0, 30 is not; 10 + 16 is not either.
         assert tried == [0, 10, 30, 26]
         assert best == 10
 
     def test_returns_0_after_one_evaluation(self) -> None:
-        assert maximise(lambda x: x, 1) == 0
+        assert maximize(lambda x: x, 1) == 0
 
     def test_ignores_nan(self) -> None:
-        assert maximise(lambda x: x if x < 25 else np.nan, 20) < 25
+        assert maximize(lambda x: x if x < 25 else np.nan, 20) < 25
 
     @pytest.mark.parametrize(
         ("vector_for", "recorded"),
@@ -98,7 +97,7 @@ class TestMaximise:
             aggregate = np.sort(mixed, axis=0)[1:-1].mean(axis=0)
             return float(np.linalg.norm(aggregate - rows.mean(axis=0)))
 
-        assert vector_for(rows, maximise(harm, 20))[0] == pytest.approx(recorded, abs=1e-6)
+        assert vector_for(rows, maximize(harm, 20))[0] == pytest.approx(recorded, abs=1e-6)
 
 
 def rows_of(count: int = 7) -> Vector:
@@ -148,7 +147,7 @@ class TestBoth:
         vector = attacks(rule, 2)[which](view_of(rows, byzantine=(0, 1)))
 
         chosen = (vector - mean)[0] / deviation[0] if which == 0 else -vector[0] / mean[0]
-        assert chosen == pytest.approx(maximise(harm, 20))
+        assert chosen == pytest.approx(maximize(harm, 20))
         assert harm(chosen) == pytest.approx(max(harm(x) for x in np.linspace(0, 50, 500)))
 
     def test_the_factor_has_no_bound_against_the_mean(self, which: int) -> None:
@@ -170,7 +169,7 @@ class TestBoth:
         assert len(rule.calls) == 20
 
     def test_a_rule_that_cannot_run_is_refused(self, which: int) -> None:
-        with pytest.raises(ConfigError, match=r"^aggregator trim = 4: drops 4 at each end"):
+        with raises("too-few-replies", "aggregator"):
             attacks(TrimmedMean(4), 2)[which].check(7)
 
     def test_a_byzantine_half_is_refused(self, which: int) -> None:
@@ -181,7 +180,7 @@ class TestBoth:
         "wrong", [{"f": -1}, {"f": 1, "tolerate": -1}, {"f": 1, "evaluations": 0}]
     )
     def test_invalid_numbers_are_refused(self, which: int, wrong: dict[str, int]) -> None:
-        with pytest.raises(ConfigError, match="must be at least"):
+        with raises("invalid-value", [*wrong][-1]):
             attacks(Mean(), **wrong)
 
 

@@ -3,10 +3,10 @@ from typing import Any
 import numpy as np
 import pytest
 from attack_samples import attack_of, view_of
+from expected_errors import raises
 
 from comlad.aggregation import aggregate
 from comlad.attacks import Shift
-from comlad.errors import ConfigError
 
 # The honest vectors have M = (0, 10) and r = 5.
 ROWS = [[7, 0], [3, 14], [-3, 6], [3, 14], [-3, 6]]
@@ -49,5 +49,5 @@ def test_adapts_its_size_to_the_rule(rule: str) -> None:
 
 @pytest.mark.parametrize("parameters", [{"mean": 0}, {"size": 0}, {"own": np.nan}, {"adapt": True}])
 def test_refuses_parameters(parameters: Any) -> None:
-    with pytest.raises(ConfigError, match=f"^{next(iter(parameters))} = "):
+    with raises("conflict" if "adapt" in parameters else "invalid-value", *parameters):
         Shift(**parameters)

@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from attack_samples import GivenGradients, view_of
+from expected_errors import raises
 from samples import dense, first_plan, fresh_rng, small
 
 from comlad.attacks import LabelFlip, PartialCorruption, WrongTask
@@ -19,7 +20,6 @@ from comlad.engine import (
     local_group,
     plan_round,
 )
-from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.problems import Data, Objective, SoftmaxRegression
 
@@ -162,7 +162,9 @@ def test_the_estimators_state_is_of_the_flipped_labels(
 
 
 def test_a_device_uses_the_minibatch_of_an_honest_one() -> None:
-    prepared = prepared_with("sampling.batch_size=2", problem={"kind": "least-squares", "samples": 40})
+    prepared = prepared_with(
+        "sampling.batch_size=2", problem={"kind": "least-squares", "samples": 40}
+    )
     group, state = local_group(prepared), initial_state(prepared)
     plan = plan_round(prepared, replace(state, model=np.ones_like(state.model)))
     assignment = plan.assignment_for(range(5))
@@ -210,5 +212,5 @@ def test_a_problem_without_labels_is_refused() -> None:
         dimension = 2
 
     unlabelled: Any = Unlabelled()
-    with pytest.raises(ConfigError, match=r"^label-flip: needs a problem with labels$"):
+    with raises("conflict"):
         LabelFlip().poisoned(unlabelled)

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.coding._draco_decoder import dense_neighbourhoods, is_nearly_codeword
+from comlad.coding._draco_decoder import dense_neighborhoods, is_nearly_codeword
 from comlad.coding._reed_solomon import reed_solomon_code
 
 
@@ -24,7 +24,7 @@ def test_finds_rows_between_densely_located_ones(
 ) -> None:
     excluded = np.array(sorted(located + erased), np.intp)
 
-    result = dense_neighbourhoods(20, excluded, np.array(located, np.intp))
+    result = dense_neighborhoods(20, excluded, np.array(located, np.intp))
 
     assert [rows.tolist() for rows in result] == [between, around]
 

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.coding import DracoRepetition, ReceivedVectors
-from comlad.errors import ConfigError
 
 N, LOAD = 20, 5  # four groups of five, in each of which two may be Byzantine
 CODING = DracoRepetition(LOAD)
@@ -131,11 +131,10 @@ def test_each_vector_is_an_unbiased_estimate() -> None:
     ("load", "nearest"), [(6, "5 or 10"), (3, "4"), (19, "10 or 20"), (21, "20")]
 )
 def test_rejects_a_load_that_does_not_divide(load: int, nearest: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with raises("invalid-value", "load") as caught:
         DracoRepetition(load).check(20)
 
-    right = f"must divide 20, the number of devices and of subsets: {nearest}"
-    assert str(caught.value) == f"load = {load}: {right}"
+    assert str(caught.value).endswith(f"try {nearest}")
 
 
 @pytest.mark.parametrize(("load", "max_byzantine"), [(3, 1), (5, 2), (50, 24)])

@@ -5,11 +5,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
 from comlad.coding import CODINGS, Coding, DecodableCoding, ReceivedVectors
-from comlad.errors import ConfigError
 
 CODES: list[dict[str, Any]] = [
     {"kind": "cyclic", "tasks": "redrawn"},
@@ -22,16 +22,12 @@ CODES: list[dict[str, Any]] = [
     {"kind": "draco-repetition", "load": 3},
     {"kind": "draco-repetition", "load": 9},
 ]
-# Configuration, number of devices and the error message.
-INVALID: list[tuple[dict[str, Any], int, str]] = [
-    ({"kind": "cyclic", "load": 6}, 5, "load = 6: must be at most 5, the number of devices"),
-    ({"kind": "draco-cyclic", "load": 6}, 5, "load = 6: must be at most 5, the number of devices"),
-    (
-        {"kind": "draco-cyclic", "load": 41, "values": "real"},
-        100,
-        "values = 'real': needs an even 100 − load: load = 42; or \"complex\"",
-    ),
-    ({"kind": "draco-repetition", "load": 4}, 9, "load = 4: must divide 9, the number of devices"),
+# A table, the number of devices, and the code and key of the error.
+INVALID: list[tuple[dict[str, Any], int, Any, str]] = [
+    ({"kind": "cyclic", "load": 6}, 5, "invalid-value", "load"),
+    ({"kind": "draco-cyclic", "load": 6}, 5, "invalid-value", "load"),
+    ({"kind": "draco-cyclic", "load": 41, "values": "real"}, 100, "conflict", "values"),
+    ({"kind": "draco-repetition", "load": 4}, 9, "invalid-value", "load"),
 ]
 N = 9
 
@@ -177,9 +173,9 @@ class TestEveryDecodableCoding:
         assert coding.unbiased_estimates(alone).shape == (1, 5)
 
 
-@pytest.mark.parametrize(("table", "devices", "message"), INVALID)
-def test_rejects_invalid_parameters(table: dict[str, Any], devices: int, message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+@pytest.mark.parametrize(("table", "devices", "code", "key"), INVALID)
+def test_rejects_invalid_parameters(
+    table: dict[str, Any], devices: int, code: Any, key: str
+) -> None:
+    with raises(code, key):
         CODINGS.read(table).check(devices)
-
-    assert str(caught.value).startswith(message)

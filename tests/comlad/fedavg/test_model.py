@@ -6,9 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import MessageError
 from comlad.fedavg import GlobalModel
 from comlad.flower._npy import read_array
 
@@ -56,30 +57,32 @@ HUGE.data = HUGE.data.replace(b"(2, 3), }" + b" " * 12, b"(99999999999, 3), }  "
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"),
+    ("changes", "code", "named"),
     [
-        ({"weight": None}, "array 'weight' is missing"),
-        ({"extra\n": saved(np.zeros(1))}, r"array 'extra\\n' is not in the global model"),
-        ({"weight": saved(np.zeros((3, 2)))}, r"has the shape \(3, 2\): must be \(2, 3\)"),
-        ({"weight": HUGE}, r"has the shape \(99999999999, 3\)"),
-        ({"weight": saved(np.zeros((2, 3), int))}, "of type 'int64': must be like float32"),
-        ({"weight": saved(np.full((2, 3), None))}, "of type 'object'"),
-        ({"batches": saved(np.array(7.5))}, "of type 'float64': must be like int64"),
-        ({"weight": saved(np.full((2, 3), np.nan))}, "'weight' has values that are infinite"),
-        ({"bias": saved(np.array([0, 1e300]))}, "'bias' has values that are infinite"),
-        ({"bias": saved(np.zeros(2), "pickle")}, "serialized as 'pickle'"),
-        ({"bias": SimpleNamespace(stype="numpy.ndarray", data=b"")}, "is no .npy file"),
+        ({"weight": None}, "missing", "'weight'"),
+        ({"extra\n": saved(np.zeros(1))}, "unknown-name", r"'extra\n'"),
+        ({"weight": saved(np.zeros((3, 2)))}, "wrong-size", "(3, 2)"),
+        ({"weight": HUGE}, "invalid-value", "(99999999999, 3)"),
+        ({"weight": saved(np.zeros((2, 3), int))}, "wrong-type", "int64"),
+        ({"weight": saved(np.full((2, 3), None))}, "invalid-value", "object"),
+        ({"batches": saved(np.array(7.5))}, "wrong-type", "float64"),
+        ({"weight": saved(np.full((2, 3), np.nan))}, "not-finite", "'weight'"),
+        ({"bias": saved(np.array([0, 1e300]))}, "not-finite", "'bias'"),
+        ({"bias": saved(np.zeros(2), "pickle")}, "wrong-type", "'pickle'"),
+        ({"bias": SimpleNamespace(stype="numpy.ndarray", data=b"")}, "invalid-value", ".npy"),
         (
             {"bias": SimpleNamespace(stype="numpy.ndarray", data=saved(np.zeros(2)).data[:-1])},
-            r"has the shape \(2,\), but 15 bytes of values",
+            *("invalid-value", "15 bytes"),
         ),
     ],
 )
-def test_rejects_malformed_arrays(changes: dict[str, Any], reason: str) -> None:
+def test_rejects_malformed_arrays(changes: dict[str, Any], code: Any, named: str) -> None:
     arrays = {name: saved(array) for name, array in MODEL.items()} | changes
 
-    with pytest.raises(MessageError, match=reason):
+    with raises(code, error=MessageError) as caught:
         read({name: array for name, array in arrays.items() if array is not None})
+
+    assert named in str(caught.value)
 
 
 def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
@@ -96,11 +99,13 @@ def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
 
 
 def test_refuses_an_update_that_overflows() -> None:
-    with pytest.raises(ConfigError, match="'bias' would not be finite"):
+    with raises("not-finite"):
         GlobalModel(MODEL).updated(np.full(8, 1e5), [MODEL], np.ones(1, np.int64))
 
 
-@pytest.mark.parametrize("array", [np.array(["text"]), np.array([1])])
-def test_needs_a_model_of_floats(array: NDArray[Any]) -> None:
-    with pytest.raises(ConfigError, match="floats"):
+@pytest.mark.parametrize(
+    ("array", "code"), [(np.array(["text"]), "wrong-type"), (np.array([1]), "missing")]
+)
+def test_needs_a_model_of_floats(array: NDArray[Any], code: Any) -> None:
+    with raises(code):
         GlobalModel({"0": array})

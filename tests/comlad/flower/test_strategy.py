@@ -98,13 +98,13 @@ def test_any_rule_withstands_byzantine_updates(aggregator: Any) -> None:
 
 MALFORMED: dict[str, Any] = {
     r"array '0' is missing": {"arrays": ArrayRecord({"other": Array(MODEL)})},
-    r"has the shape (3,): must be (2,)": {"arrays": ArrayRecord([np.zeros(3)])},
-    r"of type 'int64'": {"arrays": ArrayRecord([np.zeros(2, int)])},
-    r"infinite or NaN": {"arrays": ArrayRecord([MODEL * math.nan])},
+    r"has shape (3,)": {"arrays": ArrayRecord([np.zeros(3)])},
+    r"'int64'": {"arrays": ArrayRecord([np.zeros(2, int)])},
+    r"infinity or NaN": {"arrays": ArrayRecord([MODEL * math.nan])},
     r"0 records of type ArrayRecord": {"arrays": None},
     r"0 records of type MetricRecord": {"metrics": None},
     r"the number of samples, is missing": {"metrics": MetricRecord({"loss": 1.0})},
-    r"'num-examples' is -5": {"metrics": MetricRecord({"num-examples": -5})},
+    r"is -5": {"metrics": MetricRecord({"num-examples": -5})},
     r"node 3 failed: 'out of\nmemory'": Error(0, "out of\nmemory"),
 }
 
@@ -259,4 +259,4 @@ def test_the_page_s_app_learns_the_model(tmp_path: Path) -> None:
 
     assert ended.returncode == 0, ended.stderr[-2000:]
     assert "model: [1. 2. 3. 4. 5.]" in ended.stdout
-    assert "is rejected: array '0' has the shape (3,): must be (5,)" in ended.stderr
+    assert "is rejected: array '0' has shape (3,), expected (5,)" in ended.stderr

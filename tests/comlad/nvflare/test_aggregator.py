@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import pytest
 from document_text import code_blocks, files_in
+from expected_errors import raises
 
 from comlad.aggregation import TrimmedMean
-from comlad.errors import ConfigError
 
 NOT_TESTED = "NOT TESTED: the NVFlare aggregator. make nvflare-test installs NVFlare and tests it"
 pytest.importorskip("nvflare.apis", reason=NOT_TESTED)
@@ -81,10 +81,10 @@ def test_caps_stated_steps() -> None:
     ("client", "params", "reason"),
     [
         ("a", {"w": MODEL["w"]}, "array 'n' is missing"),
-        ("a", MODEL | {"running_var": [np.nan]}, "array 'running_var' has values that are inf"),
+        ("a", MODEL | {"running_var": [np.nan]}, "array 'running_var' contains infinity"),
         ("a", MODEL | {"w": [[1], 2]}, "params must be arrays"),
         ("a", [1.0], "params is a list"),
-        ("d", MODEL, "the client is not in samples"),
+        ("d", MODEL, "the client is not listed"),
     ],
 )
 def test_a_malformed_first_reply_is_named_and_left_out(
@@ -117,12 +117,14 @@ def test_can_be_made_again_from_the_files_of_a_job() -> None:
     }
 
     assert {type(value).__module__ for value in arguments.values()} == {"builtins"}
-    assert RobustAggregator(**json.loads(json.dumps(arguments))).rule["trim"] == 0.25
+    assert RobustAggregator(**json.loads(json.dumps(arguments))).aggregator["trim"] == 0.25
 
 
 def test_refuses_to_tolerate_the_client_with_most_samples() -> None:
-    with pytest.raises(ConfigError, match=r"client b has 60 % .* f = 0.3 covers any other"):
+    with raises("invalid-value", "f") as caught:
         RobustAggregator("median", 1, SAMPLES)
+
+    assert "f = 0.3" in str(caught.value)
 
 
 def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:

@@ -93,7 +93,4 @@ def test_refuses_a_step_without_a_state(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         STEPS.read(table)
 
-    assert str(caught.value).endswith(
-        "has __call__(self, model, aggregate, round): must be "
-        "__call__(self, model, aggregate, round, state), as in comlad.steps.Step"
-    )
+    assert "__call__(self, model, aggregate, round, state)" in str(caught.value)

@@ -34,5 +34,5 @@ def test_adds_up_a_momentum() -> None:
     ],
 )
 def test_refuses_an_impossible_parameter(keys: dict[str, Any], key: str) -> None:
-    with raises("invalid-value", key):
+    with raises("conflict" if key == "nesterov" else "invalid-value", key):
         Sgd(0.1, **keys)
