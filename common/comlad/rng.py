@@ -56,7 +56,6 @@ class Purpose(IntEnum):
 
 
 def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:
-    """The generator of one of the server's streams in one round."""
     return Generator(Philox(SeedSequence(seed, spawn_key=(stream, round))))
 
 
@@ -77,7 +76,6 @@ def device_key(seed: int, device: int) -> bytes:
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
-    """The generator of a device for one purpose in one round."""
     counter = np.array([0, 0, purpose, round], np.uint64)
     return Generator(Philox(_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
 

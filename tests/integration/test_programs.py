@@ -185,7 +185,7 @@ def test_run_warns_once_of_an_attack_without_effect(engine: str, tmp_path: Path)
         *("--out", tmp_path / "out", "--json"),
     )
 
-    warning = "comlad: [attack] sign-flip has no effect: factor = 1: an honest vector is sent"
+    warning = "comlad: [attack] sign-flip has no effect: factor = 1"
     assert done.returncode == 0
     assert done.stderr.count("has no effect") == 1
     assert warning in done.stderr

@@ -2,23 +2,21 @@
 
 from comlad.aggregation._aggregate import aggregate
 from comlad.aggregation._aggregation import Aggregation
+from comlad.aggregation._blocks import Rows
 from comlad.aggregation._bucketing import Bucketing
-from comlad.aggregation._bulyan import Bulyan
 from comlad.aggregation._caf import CAF
 from comlad.aggregation._centered_clipping import CenteredClipping
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._distances import squared_distances_to
 from comlad.aggregation._faba import FABA
 from comlad.aggregation._geometric_median import GeometricMedian
-from comlad.aggregation._krum import Krum, MultiKrum
+from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
 from comlad.aggregation._maximum_correntropy import MaximumCorrentropy
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
-from comlad.aggregation._median import Median
-from comlad.aggregation._monna import MoNNA
+from comlad.aggregation._nearest import MoNNA, NormThresholding
 from comlad.aggregation._nnm import NearestNeighborMixing
-from comlad.aggregation._norm_thresholding import NormThresholding
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnRule,
@@ -31,10 +29,9 @@ from comlad.aggregation._protocol import (
     SparseAggregator,
     UsesTrustedDevice,
 )
-from comlad.aggregation._rows import Rows
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._tensors import to_array, to_type_of
-from comlad.aggregation._trimmed_mean import TrimmedMean
+from comlad.aggregation._trimmed_mean import Median, TrimmedMean
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT,
     Weighting,

@@ -8,18 +8,16 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import BLOCK, by_columns, sum_over_blocks
+from comlad.aggregation._blocks import BLOCK, Matrix, Rows, by_columns, sum_over_blocks
 from comlad.aggregation._bucketing import Bucketing
-from comlad.aggregation._bulyan import Bulyan
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
 from comlad.aggregation._copies import of_rows
-from comlad.aggregation._krum import MultiKrum
+from comlad.aggregation._krum import Bulyan, MultiKrum
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
-from comlad.aggregation._median import Median
-from comlad.aggregation._monna import MERGED_VECTORS
+from comlad.aggregation._nearest import MERGED_VECTORS
 from comlad.aggregation._nnm import Mixing, NearestNeighborMixing
 from comlad.aggregation._protocol import (
     Aggregator,
@@ -33,9 +31,8 @@ from comlad.aggregation._protocol import (
     UsesTrustedDevice,
     require_enough,
 )
-from comlad.aggregation._rows import Matrix, Rows
 from comlad.aggregation._smea import SMEA
-from comlad.aggregation._trimmed_mean import TrimmedMean
+from comlad.aggregation._trimmed_mean import Median, TrimmedMean
 from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
 

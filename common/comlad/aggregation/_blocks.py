@@ -5,7 +5,7 @@ do not depend on the number of threads, so the results are bitwise reproducible.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, reduce
 from itertools import pairwise
@@ -13,10 +13,10 @@ from operator import iadd
 from typing import Any, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
-from comlad.aggregation._rows import Matrix, Rows
 from comlad.process.cores import available_cores
+from comlad.process.memory import release
 from comlad.process.threads import lasting_pool
 
 # The number of values in a block, and the width of a block with at most `_FEW` rows.
@@ -30,8 +30,54 @@ _LARGE = 2**22
 _BATCH = 32
 # Blocks start at multiples of this, so that BLAS rounds each column as in the whole matrix.
 _ALIGNED = 64
+# The pages of memory-mapped vectors are released each time this many columns have been read.
+_RELEASED = 2**20
 
 _Result = TypeVar("_Result")
+
+
+class Rows:
+    """A virtual matrix of finite vectors in their receive buffers; `rows[:, columns]` is a copy.
+
+    Args:
+        vectors: For each vector, its ascending indices (None if it is dense) and its values.
+        dimension: Q.
+        dtype: The default dtype of a block.
+    """
+
+    def __init__(
+        self,
+        vectors: Sequence[tuple[NDArray[Any] | None, NDArray[Any]]],
+        dimension: int,
+        dtype: np.dtype[Any],
+    ) -> None:
+        self._vectors, self.dtype = vectors, dtype
+        self.shape, self.size = (len(vectors), dimension), len(vectors) * dimension
+
+    def __len__(self) -> int:
+        return len(self._vectors)
+
+    def __getitem__(self, key: tuple[slice, slice]) -> NDArray[np.floating]:
+        return self.block(key[1])[key[0]]
+
+    def block(self, columns: slice, dtype: DTypeLike | None = None) -> NDArray[np.floating]:
+        start, end, _ = columns.indices(self.shape[1])
+        block = np.empty((len(self), end - start), dtype or self.dtype)
+        for row, (indices, values) in zip(block, self._vectors, strict=True):
+            if indices is None:
+                row[:] = values[start:end]
+            else:
+                # Match the dtype, otherwise numpy converts all indices.
+                kept = slice(*indices.searchsorted(np.array([start, end], indices.dtype)))
+                row.fill(0)
+                row[indices[kept] - start] = values[kept]
+            if start // _RELEASED != end // _RELEASED:
+                release(values)
+        return block
+
+
+# Shape (n, Q).
+Matrix = NDArray[np.floating] | Rows
 
 
 def by_columns(

@@ -5,13 +5,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns
+from comlad.aggregation._blocks import Matrix, by_columns
 from comlad.aggregation._protocol import (
     ColumnTransform,
     Context,
     checked_count,
 )
-from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 

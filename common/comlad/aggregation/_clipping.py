@@ -1,13 +1,14 @@
 """Norm clipping: to a fixed norm, to the median norm, or adaptively (ARC)."""
 
 import math
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns
+from comlad.aggregation._blocks import Matrix, by_columns
 from comlad.aggregation._copies import order_statistic
 from comlad.aggregation._distances import norms
 from comlad.aggregation._protocol import (
@@ -17,12 +18,38 @@ from comlad.aggregation._protocol import (
     checked_count,
     unmet,
 )
-from comlad.aggregation._rows import Matrix
 from comlad.config import require
 
 
+class _Clipper(ABC):
+    """A pre-aggregator that scales vectors down to a norm limit; an infinite norm gives 0."""
+
+    __slots__ = ()
+    uses_weights: ClassVar[bool] = True
+
+    @abstractmethod
+    def shortfall(self, n: int, f: int) -> str | None: ...
+
+    @abstractmethod
+    def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float: ...
+
+    def output_counts(self, n: int, f: int) -> tuple[int, int]:
+        return n, f
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+        return by_columns(self.column_transform(vectors, context), vectors)
+
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
+        checked_count(self, vectors, context)
+        factors, row_norms = np.ones(len(vectors)), norms(vectors)
+        limit = self._limit(row_norms, context)
+        large = row_norms > limit
+        factors[large] = limit / row_norms[large]
+        return lambda block: block * factors[:, None].astype(block.dtype)
+
+
 @dataclass(frozen=True, slots=True)
-class Clipping:
+class Clipping(_Clipper):
     """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
     x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest
@@ -37,8 +64,6 @@ class Clipping:
 
     limit: float | Literal["median"]
 
-    uses_weights: ClassVar[bool] = True
-
     def __post_init__(self) -> None:
         is_valid = not isinstance(self.limit, str) and 0 < self.limit < math.inf
         requirement = 'must be a positive number or "median"'
@@ -47,32 +72,17 @@ class Clipping:
     def shortfall(self, n: int, f: int) -> str | None:
         return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
 
-    def output_counts(self, n: int, f: int) -> tuple[int, int]:
-        return n, f
-
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
-        return by_columns(self.column_transform(vectors, context), vectors)
-
-    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        checked_count(self, vectors, context)
-        row_norms = norms(vectors)
-        return _clip(
-            row_norms, float(np.median(row_norms)) if self.limit == "median" else self.limit
-        )
+    def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float:
+        return float(np.median(row_norms)) if self.limit == "median" else self.limit
 
 
 @dataclass(frozen=True, slots=True)
-class AdaptiveRobustClipping(NeedsHonestMajority):
+class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     """Clip the k largest vectors to the next largest norm (ARC, Allouah et al., ICLR 2025).
 
     k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive Gradient
     Clipping for Robust Federated Learning", arXiv 2405.14432. Requires n > 2f.
     """
-
-    uses_weights: ClassVar[bool] = True
-
-    def output_counts(self, n: int, f: int) -> tuple[int, int]:
-        return n, f
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
@@ -89,23 +99,12 @@ class AdaptiveRobustClipping(NeedsHonestMajority):
         clipped = _most_clipped(n, f)
         return kappa + clipped / (n - f - clipped)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
-        return by_columns(self.column_transform(vectors, context), vectors)
-
-    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        n, row_norms = checked_count(self, vectors, context), norms(vectors)
-        limit = order_statistic(row_norms, context.weights, n - _most_clipped(n, context.f) - 1)
-        return _clip(row_norms, float(limit))
+    def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float:
+        n = context.count(row_norms)
+        rank = n - _most_clipped(n, context.f) - 1
+        return float(order_statistic(row_norms, context.weights, rank))
 
 
 def _most_clipped(n: int, f: int) -> int:
     """k, in integer arithmetic. Fewer vectors are clipped if several norms equal the limit."""
     return 2 * f * (n - f) // n
-
-
-def _clip(row_norms: NDArray[np.float64], limit: float) -> ColumnTransform:
-    """Scale each vector whose norm exceeds the limit down to it; an infinite norm gives 0."""
-    factors = np.ones(len(row_norms))
-    large = row_norms > limit
-    factors[large] = limit / row_norms[large]
-    return lambda block: block * factors[:, None].astype(block.dtype)

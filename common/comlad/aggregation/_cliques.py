@@ -35,8 +35,8 @@ class Conflicts:
                 break
             if gone >> vertex & 1:
                 continue
-            # The complement of `left_out` is a clique that extends the chosen vertices. A new search is needed
-            # only if that clique lacks this vertex.
+            # The complement of `left_out` is a clique that extends the chosen vertices.
+            # Search again only if that clique lacks this vertex.
             if left_out >> vertex & 1:
                 others = gone | conflicts
                 rest = self._all & ~(chosen | 1 << vertex | others)

@@ -69,12 +69,10 @@ def weighted_mean_around(
     """Average the `count` copies nearest to each column's trimmed mean; ties go to the smaller."""
     distances = np.abs(block - trimmed_rule(trim, weights)(block))
     shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
-    means: NDArray[np.float64] = np.einsum("ji,ij->j", shares, block)
-    return means
+    return np.asarray(np.einsum("ji,ij->j", shares, block))
 
 
 def column_means(columns: Columns) -> NDArray[np.float64]:
-    """The mean of each column, shape (w,) from (n, w)."""
     if isinstance(columns, list):
         total = columns[0].astype(np.float64)
         for row in columns[1:]:
@@ -86,7 +84,6 @@ def column_means(columns: Columns) -> NDArray[np.float64]:
 
 
 def column_medians(columns: Columns) -> NDArray[np.float64]:
-    """The median of each sorted column, shape (w,) from (n, w)."""
     low = columns[(len(columns) - 1) // 2].astype(np.float64, copy=False)
     high = columns[len(columns) // 2].astype(np.float64, copy=False)
     return low if len(columns) % 2 else 0.5 * low + 0.5 * high  # their sum could overflow
@@ -131,8 +128,7 @@ def _trimmed_means(
         np.add(row, below, out=row)
     kept = weights.clip(0, count, out=weights)  # cumulative, including each value
     kept[1:] -= kept[:-1]
-    means: NDArray[np.float64] = np.einsum("ij,ij->j", kept / count, columns)
-    return means
+    return np.asarray(np.einsum("ij,ij->j", kept / count, columns))
 
 
 def _sort_weighted(

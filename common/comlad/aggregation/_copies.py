@@ -44,8 +44,7 @@ def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) ->
     if weights is None:
         return np.partition(values, rank, axis=-1)[..., rank]
     taken = first_copies(np.argsort(values, axis=-1), weights, rank + 1)
-    largest: NDArray[Any] = np.where(taken > 0, values, -np.inf).max(axis=-1)
-    return largest
+    return np.asarray(np.where(taken > 0, values, -np.inf).max(axis=-1))
 
 
 def median_of(values: NDArray[np.float64], weights: Weights | None) -> float:
@@ -62,5 +61,4 @@ def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
 
 
 def as_factors(weights: Weights | None, n: int) -> NDArray[np.float64]:
-    """The weights of n vectors as a new array of floats."""
     return np.ones(n) if weights is None else weights.astype(np.float64)

@@ -10,9 +10,8 @@ from operator import gt
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import sum_over_blocks
+from comlad.aggregation._blocks import Matrix, Rows, sum_over_blocks
 from comlad.aggregation._copies import Weights, order_statistic
-from comlad.aggregation._rows import Matrix, Rows
 from comlad.errors import ConfigError
 
 # Block sizes that keep temporary arrays in the cache: in values, and in rows and columns.
@@ -36,8 +35,8 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
         gram = _products(vectors)
         if weights is None and not (_may_be_clustered(gram.diagonal()) and _are_clustered(gram)):
             return gram
-        # Do not center on the mean: one huge Byzantine vector moves it so far that the differences between
-        # honest vectors are lost to rounding.
+        # Do not center on the mean: one huge Byzantine vector moves it so far that the
+        # differences between honest vectors are lost to rounding.
         row, square = central_row(gram, weights)
         if square > _CLOSE * gram[row, row]:
             return gram
@@ -180,13 +179,11 @@ def _products(vectors: Matrix) -> NDArray[np.float64]:
     if isinstance(vectors, Rows) and 1 < len(vectors) <= _FEW:
         return _products_by_panels(vectors)
     if vectors.dtype == np.float64 and not isinstance(vectors, Rows):
-        gram: NDArray[np.float64] = vectors @ vectors.T
-        return gram
+        return np.asarray(vectors @ vectors.T)
 
     def products(columns: slice) -> NDArray[np.float64]:
         block = vectors[:, columns].astype(np.float64, copy=False)
-        gram: NDArray[np.float64] = block @ block.T
-        return gram
+        return np.asarray(block @ block.T)
 
     return sum_over_blocks(products, vectors, _width(vectors))
 
@@ -201,8 +198,8 @@ def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
 
     def of_panels(panels: NDArray[np.floating]) -> NDArray[np.float64]:
         gram = np.empty((n, n))
-        # numpy uses a slower routine for a matrix times its own transpose. Both halves have the same shape,
-        # so that they round identically and rounding cannot break ties.
+        # numpy uses a slower routine for a matrix times its own transpose. Both halves have the
+        # same shape, so that they round identically and rounding cannot break ties.
         for part in slice(half), slice(n - half, n):
             gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
         return gram
@@ -221,8 +218,7 @@ def _products_about(row: int, vectors: Matrix) -> NDArray[np.float64]:
     def products(columns: slice) -> NDArray[np.float64]:
         block = vectors[:, columns]
         differences = np.subtract(block, block[row], dtype=np.float64)
-        gram: NDArray[np.float64] = differences @ differences.T
-        return gram
+        return np.asarray(differences @ differences.T)
 
     return sum_over_blocks(products, vectors, _width(vectors))
 

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +18,7 @@ from comlad.aggregation._distances import (
     squared_distances_to_mean,
 )
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
+from comlad.aggregation._trimmed_mean import Median
 from comlad.config import require
 
 # The result counts as exact with this many iterations. A few dozen usually suffice.
@@ -68,9 +69,7 @@ class GeometricMedian(NeedsHonestMajority):
         start.
         """
         exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
-        if n <= 2 * f or not exact:
-            return math.inf
-        return 4 * (1 + f / (n - 2 * f)) ** 2
+        return Median().kappa(n, f) if exact else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         checked_count(self, vectors, context)
@@ -82,11 +81,11 @@ class GeometricMedian(NeedsHonestMajority):
         smoothing = self.smoothing or 1e-6 * math.sqrt(square)
         distances = self._distances_to_start(vectors, context)[rows]
         copies = as_factors(context.weights, len(vectors))[rows]
-        weights = _normalized(copies / np.maximum(smoothing, distances))
+        weights = _reweighted(copies, smoothing, distances)
         for _ in range(self.iterations - 1):
             # After the first step z is a weighted mean of the vectors.
             distances = np.sqrt(squared_distances_to_mean(gram, weights))
-            former, weights = weights, _normalized(copies / np.maximum(smoothing, distances))
+            former, weights = weights, _reweighted(copies, smoothing, distances)
             if (np.abs(weights - former) <= _TOLERANCE * former).all():
                 break
         return weighted_sum(weights, vectors, rows)
@@ -100,6 +99,6 @@ class GeometricMedian(NeedsHonestMajority):
         return np.sqrt(squared_distances_to(vectors, median))
 
 
-def _normalized(weights: NDArray[np.float64]) -> NDArray[np.float64]:
-    normalized: NDArray[np.float64] = weights / weights.sum()
-    return normalized
+def _reweighted(copies: NDArray[Any], smoothing: float, distances: NDArray[Any]) -> NDArray[Any]:
+    weights = copies / np.maximum(smoothing, distances)
+    return np.asarray(weights / weights.sum())

@@ -85,5 +85,4 @@ def _kernel(
         kernel = np.exp((squares.min() - squares) / (2 * variance))
     if copies is not None:
         kernel *= copies
-    weights: NDArray[np.float64] = kernel / kernel.sum()
-    return weights
+    return np.asarray(kernel / kernel.sum())

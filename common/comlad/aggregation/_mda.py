@@ -79,8 +79,7 @@ def _rank(distances: NDArray[np.float64]) -> NDArray[np.intp]:
     """The rank of each distance; distances that differ only by rounding share a rank."""
     values = np.unique(distances)
     new = np.append(True, values[1:] > values[:-1] * (1 + 1e-12))
-    ranks: NDArray[np.intp] = (np.cumsum(new) - 1)[np.searchsorted(values, distances)]
-    return ranks
+    return np.asarray((np.cumsum(new) - 1)[np.searchsorted(values, distances)])
 
 
 def _smallest_diameter(ranks: NDArray[np.intp], size: int, ball: NDArray[np.intp]) -> list[int]:

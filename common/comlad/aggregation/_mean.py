@@ -87,5 +87,4 @@ class MeanOfSenders:
 
 
 def _mean(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:
-    mean: NDArray[np.float64] = block.mean(axis=0, dtype=np.float64)
-    return mean
+    return np.asarray(block.mean(axis=0, dtype=np.float64))

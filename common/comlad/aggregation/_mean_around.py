@@ -17,14 +17,13 @@ from comlad.aggregation._columns import (
     means_of_nearest,
     weighted_mean_around,
 )
-from comlad.aggregation._median import Median
 from comlad.aggregation._protocol import (
     ColumnRule,
     Context,
     NeedsHonestMajority,
     checked_count,
 )
-from comlad.aggregation._trimmed_mean import TrimmedMean, Trimming
+from comlad.aggregation._trimmed_mean import Median, TrimmedMean, Trimming
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +41,8 @@ class MeanAroundMedian(NeedsHonestMajority):
         return _kappa(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, f, weights = checked_count(self, vectors, context), context.f, context.weights
-        if weights is None:
+        n, f = checked_count(self, vectors, context), context.f
+        if (weights := context.weights) is None:
             return by_columns(self.column_rule(n, f), vectors)
         mean = partial(weighted_mean_around, weights=weights, trim=(n - 1) // 2, count=n - f)
         return by_columns(mean, vectors)
@@ -68,8 +67,8 @@ class Phocas(Trimming):
         return _kappa(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, f, weights = checked_count(self, vectors, context), context.f, context.weights
-        if weights is None:
+        n, f = checked_count(self, vectors, context), context.f
+        if (weights := context.weights) is None:
             return by_columns(self.column_rule(n, f), vectors)
         trim = self.removed_count(n, f)
         mean = partial(weighted_mean_around, weights=weights, trim=trim, count=n - trim)

@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns
+from comlad.aggregation._blocks import Matrix, by_columns
 from comlad.aggregation._copies import first_copies
 from comlad.aggregation._distances import distance_order
 from comlad.aggregation._protocol import (
@@ -17,7 +17,6 @@ from comlad.aggregation._protocol import (
     checked_count,
     unmet,
 )
-from comlad.aggregation._rows import Matrix
 
 
 @dataclass(frozen=True, slots=True)

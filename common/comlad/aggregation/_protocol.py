@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.aggregation._rows import Matrix
+from comlad.aggregation._blocks import Matrix
 from comlad.errors import ConfigError
 
 

@@ -72,8 +72,8 @@ def _smallest_eigenvalue(gram: NDArray[np.float64], size: int) -> NDArray[np.int
     count = math.comb(n, size)
     members = itertools.chain.from_iterable(itertools.combinations(range(n), size))
     subsets = np.fromiter(members, np.intp, count * size).reshape(count, size)
-    # The variance along any direction is a lower bound on the top eigenvalue. Byzantine vectors stand
-    # out along the top eigenvector of all vectors, so that direction prunes most subsets.
+    # The variance along any direction is a lower bound on the top eigenvalue. Byzantine vectors
+    # stand out along the top eigenvector of all vectors, so that direction prunes most subsets.
     bounds = _along_top(gram)[subsets].var(axis=1)
     order = np.argsort(bounds, kind="stable")
     eigenvalues = np.full(count, np.inf)
@@ -84,8 +84,7 @@ def _smallest_eigenvalue(gram: NDArray[np.float64], size: int) -> NDArray[np.int
             break
         eigenvalues[rows] = _top_eigenvalues(gram, subsets[rows])
     # Eigenvalues that differ only by rounding are tied.
-    chosen: NDArray[np.intp] = subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))]
-    return chosen
+    return np.asarray(subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))])
 
 
 def _along_top(gram: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -99,7 +98,6 @@ def _along_top(gram: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _top_eigenvalues(gram: NDArray[np.float64], subsets: NDArray[np.intp]) -> NDArray[np.float64]:
-    """The largest eigenvalue of each subset's covariance."""
     centered = _centered(gram[subsets[:, :, None], subsets[:, None, :]])
     top: NDArray[np.float64] = np.linalg.eigvalsh(centered)[:, -1] / subsets.shape[1]
     return np.maximum(top, 0)
@@ -109,5 +107,4 @@ def _centered(gram: NDArray[np.float64]) -> NDArray[np.float64]:
     """The Gram matrix of the vectors after subtracting their mean."""
     means = gram.mean(axis=-1, keepdims=True)
     overall = means.mean(axis=-2, keepdims=True)
-    centered: NDArray[np.float64] = gram - means - means.swapaxes(-1, -2) + overall
-    return centered
+    return np.asarray(gram - means - means.swapaxes(-1, -2) + overall)

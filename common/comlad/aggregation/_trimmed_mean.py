@@ -1,4 +1,4 @@
-"""The coordinate-wise trimmed mean, of dense and of sparse vectors."""
+"""The coordinate-wise trimmed mean and median, of dense and of sparse vectors."""
 
 import math
 from dataclasses import dataclass
@@ -8,11 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import trimmed_rule
+from comlad.aggregation._columns import median_rule, trimmed_rule
 from comlad.aggregation._copies import Weights
 from comlad.aggregation._protocol import (
     ColumnRule,
     Context,
+    NeedsHonestMajority,
     checked_count,
     unmet,
 )
@@ -90,6 +91,42 @@ class TrimmedMean(Trimming):
         return trimmed_mean_of_sparse(indices, values, n, dimension, count, weights=context.weights)
 
 
+@dataclass(frozen=True, slots=True)
+class Median(NeedsHonestMajority):
+    """The coordinate-wise median (Yin et al., ICML 2018, Definition 1).
+
+    For an even number of vectors, it is the mean of the two middle values. The median is zero in
+    every coordinate where most vectors are zero, as happens with aggressive random sparsification.
+    Requires n > 2f.
+    """
+
+    uses_weights: ClassVar[bool] = True
+
+    def kappa(self, n: int, f: int) -> float:
+        """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
+        return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+        n = checked_count(self, vectors, context)
+        return by_columns(median_rule(n, context.weights), vectors)
+
+    def column_rule(self, n: int, f: int) -> ColumnRule:
+        return median_rule(n)
+
+    def aggregate_sparse(
+        self,
+        indices: NDArray[np.int64],
+        values: NDArray[np.float64],
+        n: int,
+        dimension: int,
+        context: Context,
+    ) -> NDArray[np.float64]:
+        # Trim all but the one or two middle values.
+        return trimmed_mean_of_sparse(
+            indices, values, n, dimension, (n - 1) // 2, weights=context.weights
+        )
+
+
 def trimmed_mean_of_sparse(
     indices: NDArray[np.int64],
     values: NDArray[np.float64],
@@ -104,8 +141,7 @@ def trimmed_mean_of_sparse(
     The arguments are those of `SparseAggregator.aggregate_sparse`, with 2 · trim < n. With
     `weights`, which has one entry per value, n and `trim` are weights too.
     """
-    # Zeros lie between the negative and the positive values of a column and add nothing to the sum, so
-    # each sign can be trimmed separately.
+    # Zeros sort between the negative and the positive values, so each sign is trimmed separately.
     if weights is not None:
         shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
         return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)

@@ -6,9 +6,9 @@ of Byzantine devices), `tolerate` (the number that the aggregator expects) and `
 
 from comlad.attacks._alie import ALittleIsEnough
 from comlad.attacks._attack import AttackState, attack
+from comlad.attacks._compressed import Lone, QuantizerRange
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
 from comlad.attacks._honest_vectors import HonestVectors
-from comlad.attacks._lone import Lone
 from comlad.attacks._mimic import Mimic
 from comlad.attacks._min_max import MinMax, MinSum
 from comlad.attacks._noise import Constant, Gaussian, NonFinite, Zero
@@ -23,7 +23,6 @@ from comlad.attacks._protocol import (
     UsesHonestVectors,
     View,
 )
-from comlad.attacks._quantizer_range import QuantizerRange
 from comlad.attacks._reversed import (
     FallOfEmpires,
     GradientAscent,

@@ -87,7 +87,10 @@ def attack(
         for row, base in enumerate(bases):
             earlier = state.devices.get(row, {})
             view = cast("View", _LoopView(base, known, state.round, n - f + row, n, rng, earlier))
-            sent[row] = _vector(chosen(view), base.shape)
+            if np.shape(message := cast("Any", chosen(view))) != base.shape:
+                found = "nothing" if message is None else f"shape {np.shape(message)}"
+                raise ConfigError(f"sends {found}, expected shape {base.shape}", code="conflict")
+            sent[row] = message
             if isinstance(chosen, StatefulAttack):
                 state.devices[row] = chosen.next_state(view)
     state.round += 1
@@ -139,10 +142,3 @@ def _check(chosen: Attack, n: int, has_state: bool) -> None:
         chosen.check(n)
     if isinstance(chosen, ReportsNoEffect) and (reason := chosen.no_effect(n, _MANY_ROUNDS)):
         warnings.warn(f"{type(chosen).__name__} has no effect: {reason}", stacklevel=3)
-
-
-def _vector(message: Any, shape: tuple[int, ...]) -> Any:
-    if np.shape(message) != shape:
-        found = "nothing" if message is None else f"shape {np.shape(message)}"
-        raise ConfigError(f"sends {found}, but attack() requires shape {shape}", code="conflict")
-    return message

@@ -70,8 +70,7 @@ class HonestVectors(NDArrayOperatorsMixin):
         return _read_only(self._compute())
 
     def vector(self, row: int) -> NDArray[np.float64]:
-        vector: NDArray[np.float64] = self.vectors[row]
-        return vector
+        return np.asarray(self.vectors[row])
 
     @cached_property
     def mean(self) -> NDArray[np.float64]:

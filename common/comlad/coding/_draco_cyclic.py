@@ -69,8 +69,7 @@ class DracoCyclic(Draco):
     def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
         """The subsets of each task, in the order of the weights."""
         columns = (tasks[:, None] + np.arange(self.load)) % len(permutation)
-        subsets: NDArray[np.intp] = permutation[columns]
-        return subsets
+        return np.asarray(permutation[columns])
 
     def encode(
         self,

@@ -99,7 +99,7 @@ def _vote(
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
     sent = [vector.tobytes() for vector in vectors]
-    # Prefer identical vectors: an honest device sent exactly these bits, so attackers have no effect.
+    # Prefer identical vectors: an honest device sent these bits, so attackers have no effect.
     backed = [sent.index(bits) for bits, votes in Counter(sent).items() if votes > max_byzantine]
     if not backed:
         votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]

@@ -134,5 +134,4 @@ def _left_singular(matrix: ComplexArray) -> tuple[ComplexArray, NDArray[np.float
 
 def _largest(values: NDArray[np.float64], count: int) -> RowIndices:
     """Indices of the `count` largest values, largest first."""
-    order: RowIndices = np.argsort(-values, kind="stable")[:count]
-    return order
+    return np.asarray(np.argsort(-values, kind="stable")[:count])

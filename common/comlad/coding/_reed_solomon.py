@@ -56,8 +56,7 @@ class ReedSolomonCode:
     def noise_gains(self, excluded: RowIndices) -> NDArray[np.float64]:
         """The noise gain from the included rows to each excluded one of a fit."""
         interpolation = _interpolation(self, tuple(excluded.tolist()))
-        gains: NDArray[np.float64] = np.linalg.norm(interpolation, axis=1)
-        return gains
+        return np.asarray(np.linalg.norm(interpolation, axis=1))
 
     def mean_noise_gain(self, excluded: RowIndices) -> float:
         """The noise gain from the included rows to the mean; 1/√n if none is excluded."""
@@ -68,19 +67,13 @@ class ReedSolomonCode:
 
 @dataclass(frozen=True, eq=False)
 class CodewordFit:
-    """The codeword closest to some of the received rows.
-
-    Args:
-        rows: The received rows, zero where excluded; shape (n, Q).
-        residual: The part of the syndrome that the excluded rows cannot explain.
-        interpolated: The codeword's excluded rows, shape (|excluded|, Q).
-    """
+    """The codeword that is closest to the included rows."""
 
     code: ReedSolomonCode
     excluded: RowIndices
-    rows: ComplexArray
-    residual: ComplexArray
-    interpolated: ComplexArray
+    rows: ComplexArray  # the received rows, zero where excluded
+    residual: ComplexArray  # the part of the syndrome that the excluded rows cannot explain
+    interpolated: ComplexArray  # the codeword's values in the excluded rows
 
     @property
     def distance(self) -> float:
@@ -90,15 +83,13 @@ class CodewordFit:
     @property
     def mean(self) -> ComplexArray:
         """The codeword at frequency zero, shape (Q,): the mean of all gradients."""
-        mean: ComplexArray = (self.rows.sum(axis=0) + self.interpolated.sum(axis=0)) / self.code.n
-        return mean
+        return np.asarray((self.rows.sum(axis=0) + self.interpolated.sum(axis=0)) / self.code.n)
 
     def deviations(self, rows: ComplexArray) -> NDArray[np.float64]:
         """The distance of each received row, even if excluded, from the codeword."""
         differences = self.code.checks.conj().T @ self.residual
         differences[self.excluded] = rows[self.excluded] - self.interpolated
-        deviations: NDArray[np.float64] = np.linalg.norm(differences, axis=1)
-        return deviations
+        return np.asarray(np.linalg.norm(differences, axis=1))
 
 
 @cache
@@ -114,7 +105,6 @@ def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
 def _factorize(
     code: ReedSolomonCode, excluded: tuple[int, ...]
 ) -> tuple[ComplexArray, ComplexArray]:
-    """The QR decomposition of the parity checks of the excluded rows."""
     basis, triangle = np.linalg.qr(code.checks[:, excluded])
     return basis, triangle
 
@@ -129,10 +119,10 @@ def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexA
 
 
 def _weights(n: int, load: int) -> ComplexArray:
-    # The weights are the coefficients of the polynomial with roots exp(2πi·u/n) at load − 1 adjacent u.
-    # By the q-binomial theorem, their moduli are products of sines, which are accurate. A linear solve
-    # is not: its condition number is 10^17 for n = 100 and load = 41. Multiplying from the middle
-    # outward avoids overflow.
+    # The weights are the coefficients of the polynomial with roots exp(2πi·u/n) at load − 1
+    # adjacent u. By the q-binomial theorem, their moduli are products of sines, which are
+    # accurate. A linear solve is not: its condition number is 10^17 for n = 100 and load = 41.
+    # Multiplying from the middle outward avoids overflow.
     middle = (load - 1) // 2
     t = np.arange(middle, load - 1)
     falling = np.cumprod(np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n))
@@ -153,8 +143,7 @@ def _roots_of_unity(n: int, powers: NDArray[np.intp]) -> ComplexArray:
     turns = (quarters + n // 2) // n
     angles = np.pi / 2 / n * (quarters - turns * n)
     roots = (np.cos(angles) + 1j * np.sin(angles)) * np.array([1, 1j, -1, -1j])[turns % 4]
-    chosen: ComplexArray = roots[powers % n]
-    return chosen
+    return np.asarray(roots[powers % n])
 
 
 def _read_only(array: NDArray[Any]) -> NDArray[Any]:

@@ -23,12 +23,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Trained:
-    """The validated model of a client.
-
-    Args:
-        update: The client's parameters minus the global parameters, shape (Q,).
-        buffers: The client's buffers by name, with the dtypes of the global model.
-    """
+    """A client's validated model: its parameters minus the global ones, and its buffers."""
 
     update: NDArray[np.floating]
     buffers: Arrays
@@ -140,5 +135,4 @@ def _medians(values: NDArray[Any], weights: NDArray[np.int64]) -> NDArray[Any]:
     order = np.argsort(values, axis=0)
     middle = np.argmax(weights[order].cumsum(axis=0) > (weights.sum() - 1) // 2, axis=0)
     columns = np.arange(values.shape[1])
-    medians: NDArray[Any] = values[order[middle, columns], columns]
-    return medians
+    return np.asarray(values[order[middle, columns], columns])

@@ -14,7 +14,7 @@ __all__ = ["RobustStrategy"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the strategy, and with it Flower, when it is first used."""
+    """Import the strategy, and with it Flower, on first use."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:

@@ -85,8 +85,8 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
             quorum=quorum,
             rng=seed,
         )
-        # NVFlare serializes the attributes that are named like the arguments to the job's JSON files, and
-        # the server rebuilds the aggregator from them. They must have built-in types.
+        # NVFlare saves the attributes that are named like the arguments in the job's JSON files,
+        # and the server rebuilds the aggregator from them. They must have built-in types.
         self.aggregator, self.buffers = aggregation.to_table(), buffers
         self.f, self.cap, self.quorum, self.seed = (
             np.asarray(value).item() for value in (f, cap, quorum, seed)
@@ -114,7 +114,6 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._averaging.start(())
 
     def accept_model(self, model: FLModel) -> None:
-        """Accept or reject the reply of a client."""
         client, key = model.meta["client_name"], FLMetaKey.NUM_STEPS_CURRENT_ROUND
         try:
             if isinstance(self.samples, Mapping):  # steps say little about samples

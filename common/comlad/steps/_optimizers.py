@@ -1,4 +1,4 @@
-"""The optimizers of a device's local steps. They update flat vectors in place."""
+"""The optimizers of a device's local steps, which update flat vectors in place."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -11,19 +11,19 @@ from numpy.typing import NDArray
 
 from comlad.config import NEEDS_PYTORCH, read_fields, require, unknown, write_fields
 from comlad.errors import ConfigError
-from comlad.steps._base import blocks
+from comlad.steps._base import blocks, check_adam, check_weight_decay
 
-Vector = NDArray[Any]  # of the objective's type
+Vector = NDArray[Any]  # with the objective's dtype
 
 
 @dataclass(frozen=True, slots=True)
 class Optimizer(ABC):
-    """The table [local] optimizer.
+    """A local optimizer, configured by the table [local] optimizer.
 
     Args:
         learning_rate: γ, for the gradient of the mean loss of a minibatch.
-        warmup: A device's first steps, in which the rate rises linearly from γ / warmup to γ.
-        clip: The norm to which longer gradients are scaled down; 0: no clipping.
+        warmup: The number of initial steps in which the rate rises linearly from γ / warmup to γ.
+        clip: The maximum gradient norm; 0 turns clipping off.
         weight_decay: λ, for all parameters.
     """
 
@@ -33,11 +33,11 @@ class Optimizer(ABC):
     weight_decay: float = 0.0
 
     def __post_init__(self) -> None:
-        rate, decay = self.learning_rate, self.weight_decay
+        rate = self.learning_rate
         require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
-        require(self.warmup >= 0, "warmup", self.warmup, "must be a number of steps from 0 up")
+        require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
         require(0 <= self.clip < inf, "clip", self.clip, "must be a positive norm, or 0 for none")
-        require(0 <= decay < inf, "weight_decay", decay, "must be from 0 up")
+        check_weight_decay(self.weight_decay)
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
@@ -51,16 +51,12 @@ class Optimizer(ABC):
         return {"kind": kind, **write_fields(self)}
 
     def step(self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int) -> None:
-        """Make a step; changes all vectors, which have shape (Q,).
+        """Take step number `done`, counting from 0; modifies all vectors in place.
 
-        Args:
-            model: The device's.
-            gradient: The gradient at this model.
-            moments: Those of `moment_names`; zeros before the first step.
-            done: The number of earlier steps with these moments.
+        `moments` holds one vector for each of the `moment_names`, initially zero.
         """
         if self.clip:
-            # By blocks: one long sum in float32 loses digits.
+            # Sum by blocks, because one long float32 sum loses precision.
             parts = (gradient[block] for block in blocks(len(gradient)))
             if (norm := sqrt(sum(float(part @ part) for part in parts))) > self.clip:
                 gradient *= self.clip / norm
@@ -68,7 +64,7 @@ class Optimizer(ABC):
         self._update(model, gradient, moments, done, rate)
 
     def load(self) -> None:
-        """Import the library of `step`, before threads are limited; may raise ConfigError."""
+        """Import the optimizer's library before threads are limited; may raise ConfigError."""
         return
 
     @property
@@ -87,9 +83,9 @@ class LocalAdamW(Optimizer):
     """PyTorch's AdamW, with its defaults (Loshchilov and Hutter, ICLR 2019, arXiv 1711.05101).
 
     Args:
-        beta1: β₁, the decay of the mean of the gradients.
-        beta2: β₂, the decay of the mean of their squares.
-        epsilon: ε, added to the root of the latter.
+        beta1: β₁, the decay rate of the first moment.
+        beta2: β₂, the decay rate of the second moment.
+        epsilon: ε, for numerical stability.
     """
 
     weight_decay: float = 0.01
@@ -99,15 +95,14 @@ class LocalAdamW(Optimizer):
 
     def __post_init__(self) -> None:
         Optimizer.__post_init__(self)
-        for key, beta in (("beta1", self.beta1), ("beta2", self.beta2)):
-            require(0 <= beta < 1, key, beta, "must be from 0 up and below 1")
-        require(0 < self.epsilon < inf, "epsilon", self.epsilon, "must be a positive number")
+        check_adam(self.beta1, self.beta2, self.epsilon)
 
     def load(self) -> None:
         try:
             import_module("torch")
         except ModuleNotFoundError as error:
-            raise ConfigError(f"[local] optimizer kind = 'adamw' {NEEDS_PYTORCH}") from error
+            message = f'the local optimizer "adamw" {NEEDS_PYTORCH}'
+            raise ConfigError(message, key="local.optimizer", code="not-installed") from error
 
     @property
     def moment_names(self) -> tuple[str, ...]:
@@ -123,7 +118,7 @@ class LocalAdamW(Optimizer):
             *([torch.from_numpy(vector)] for vector in (model, gradient, *moments)),
             max_exp_avg_sqs=[],
             state_steps=[torch.tensor(float(done))],
-            fused=True,  # one pass without temporaries; the same bits with any number of threads
+            fused=True,  # one pass without temporaries; the result is independent of thread count
             amsgrad=False,
             beta1=self.beta1,
             beta2=self.beta2,
@@ -136,7 +131,7 @@ class LocalAdamW(Optimizer):
 
 @dataclass(frozen=True, slots=True)
 class LocalSgd(Optimizer):
-    """The steps of `torch.optim.SGD`, for devices without PyTorch.
+    """A numpy version of `torch.optim.SGD`, for devices without PyTorch.
 
     Args:
         momentum: µ in m ← µ m + g + λ x,  x ← x − γ m.
@@ -146,7 +141,7 @@ class LocalSgd(Optimizer):
 
     def __post_init__(self) -> None:
         Optimizer.__post_init__(self)
-        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be from 0 up and below 1")
+        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
 
     @property
     def moment_names(self) -> tuple[str, ...]:

@@ -270,7 +270,7 @@ class TestTolerance:
             DracoCyclic(41, tolerance=tolerance)
 
 
-@pytest.mark.parametrize(("n", "code"), [(12, DracoCyclic(5)), (12, DracoCyclic(6, "real"))])
+@pytest.mark.parametrize(("n", "code"), [(12, DracoCyclic(5)), (12, DracoCyclic(6, values="real"))])
 def test_each_vector_is_an_unbiased_estimate(n: int, code: DracoCyclic) -> None:
     gradients, rng = fresh_rng(3).normal(1, 2, (n, 1)), fresh_rng(5)
     estimates = []

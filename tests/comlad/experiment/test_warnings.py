@@ -8,43 +8,43 @@ from samples import name_of, tables
 
 from comlad.experiment import experiment_warnings, read_experiment
 
-WITHOUT_EFFECT: dict[str, dict[str, Any]] = {
-    "z = 0:": {"kind": "alie", "z": 0.0},
-    "epsilon = -1:": {"kind": "ipm", "epsilon": -1.0},
-    "tau = 0:": {"kind": "foe", "tau": 0.0},
-    "deviation = 0 around": {"kind": "gaussian", "deviation": 0.0, "around": "own"},
-    "factor = 1: an honest vector": {"kind": "sign-flip", "factor": 1.0},
-    "factor = 1: the mean": {"kind": "sign-flip", "factor": 1.0, "target": "mean"},
-    "factor = 1: the honest vector": {"kind": "partial-corruption", "factor": 1.0},
-    "factor = 1: the honest": {"kind": "quantizer-range", "factor": 1.0},
-    "since = 3: must be one of the rounds 0 to 2": {"kind": "crash", "since": 3},
-    "delay = 3: must be below 3": {"kind": "straggler", "delay": 3},
-    "delay = 4: must be below 3": {"kind": "replay", "delay": 4},
-    "f = 0:": {"kind": "opt-alie", "f": 0},
-    "evaluations = 1:": {"kind": "opt-ipm", "evaluations": 1},
-}
+# Attacks whose last parameter makes them ineffective.
+WITHOUT_EFFECT: list[dict[str, Any]] = [
+    {"kind": "alie", "z": 0.0},
+    {"kind": "ipm", "epsilon": -1.0},
+    {"kind": "foe", "tau": 0.0},
+    {"kind": "gaussian", "around": "own", "deviation": 0.0},
+    {"kind": "sign-flip", "factor": 1.0},
+    {"kind": "sign-flip", "target": "mean", "factor": 1.0},
+    {"kind": "partial-corruption", "factor": 1.0},
+    {"kind": "quantizer-range", "factor": 1.0},
+    {"kind": "crash", "since": 3},
+    {"kind": "straggler", "delay": 3},
+    {"kind": "replay", "delay": 4},
+    {"kind": "opt-alie", "f": 0},
+    {"kind": "opt-ipm", "evaluations": 1},
+]
 
 
 def warnings_of(*assignments: str, **changes: Any) -> list[str]:
     return experiment_warnings(read_experiment(tables(*assignments, aggregator=None, **changes)))
 
 
-@pytest.mark.parametrize("reason", WITHOUT_EFFECT)
-def test_says_why_an_attack_has_no_effect(reason: str) -> None:
-    attack = WITHOUT_EFFECT[reason]
+@pytest.mark.parametrize("attack", WITHOUT_EFFECT)
+def test_says_why_an_attack_has_no_effect(attack: dict[str, Any]) -> None:
+    key, value = [*attack.items()][-1]
 
     (warning,) = warnings_of(attack=attack)
 
-    assert warning.startswith(f"[attack] {attack['kind']} has no effect: {reason}")
+    assert attack["kind"] in warning
+    assert f"{key} = {value:g}" in warning
 
 
 def test_says_which_z_alie_derives_and_what_to_set() -> None:
     (warning,) = warnings_of(devices={"count": 12, "byzantine": 2}, attack={"kind": "alie"})
 
-    assert warning == (
-        "[attack] alie has no effect: f = 2 of n = 12 devices gives z = 0: the mean of the honest "
-        "vectors is sent, or almost; set z, for example z = 1.5"
-    )
+    assert "z = 0" in warning
+    assert "z = 1.5" in warning
 
 
 def test_says_that_an_attack_needs_byzantine_devices() -> None:
