@@ -172,7 +172,8 @@ def tolerated_count(tolerate: int | float, n: int) -> int:
 def check_tolerance(key: str, value: Any) -> None:
     """Raise ConfigError unless the value is a number of devices or a fraction below 0.5."""
     is_valid = isinstance(value, Integral) or (isinstance(value, Real) and value < 0.5)
-    require(is_valid and value >= 0, key, value, "must be a count or a fraction in [0, 0.5)")
+    requirement = "must be a non-negative integer or a fraction below 0.5"
+    require(is_valid and value >= 0, key, value, requirement)
 
 
 def is_sample_count(value: Any) -> bool:

@@ -80,7 +80,7 @@ def attack(
     bases = np.broadcast_to(known.mean, sent.shape) if own is None else to_array("own", own)
     require(bases.shape == sent.shape, "own.shape", bases.shape, f"must be {sent.shape}")
     n, rng = len(honest) + f, np.random.default_rng(rng)
-    with error_context(f"the attack {type(chosen).__name__}"):
+    with error_context(f"{type(chosen).__name__}:"):
         if f:
             _check(chosen, n, state is not None)
         state = state or AttackState()
@@ -89,7 +89,7 @@ def attack(
             view = cast("View", _LoopView(base, known, state.round, n - f + row, n, rng, earlier))
             if np.shape(message := cast("Any", chosen(view))) != base.shape:
                 found = "nothing" if message is None else f"shape {np.shape(message)}"
-                raise ConfigError(f"sends {found}, expected shape {base.shape}", code="conflict")
+                raise ConfigError(f"it sends {found}, expected shape {base.shape}", code="conflict")
             sent[row] = message
             if isinstance(chosen, StatefulAttack):
                 state.devices[row] = chosen.next_state(view)
@@ -113,7 +113,7 @@ class _LoopView:
     def __getattr__(self, name: str) -> NoReturn:
         if name not in View.__annotations__ and name != "coded_gradient":
             raise AttributeError(name)
-        raise ConfigError(f"uses view.{name}, which is available only in a run", code="conflict")
+        raise ConfigError(f"it uses view.{name}, which is available only in a run", code="conflict")
 
 
 def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[str, Any]) -> Attack:
@@ -133,10 +133,10 @@ def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[st
 
 def _check(chosen: Attack, n: int, has_state: bool) -> None:
     if isinstance(chosen, PoisonsData):
-        raise ConfigError("poisons data, not vectors; poison it in your own loop", code="conflict")
+        raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
     is_omniscient = getattr(chosen, "uses_honest_vectors", False)
     if isinstance(chosen, StatefulAttack) and not (has_state or is_omniscient):
-        message = "keeps state between steps; pass the same AttackState() as `state` every time"
+        message = "it keeps state between steps; pass the same AttackState() as `state` each time"
         raise ConfigError(message, key="state", code="missing")
     if isinstance(chosen, ChecksDevices):
         chosen.check(n)

@@ -43,7 +43,8 @@ class Cyclic:
             object.__setattr__(self, "tasks", "fixed" if self.load == 1 else "redrawn")
 
     def check(self, devices: int) -> None:
-        require(self.load <= devices, "load", self.load, f"must not exceed the {devices} devices")
+        hint = "it counts data subsets, and there is one per device"
+        require(self.load <= devices, "load", self.load, f"must be at most {devices}", hint)
 
     def width(self, dimension: int) -> int:
         return dimension

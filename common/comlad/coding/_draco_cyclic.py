@@ -54,7 +54,8 @@ class DracoCyclic(Draco):
         require(is_valid, "tolerance", self.tolerance, "must be between 1e-15 and 0.01")
 
     def check(self, devices: int) -> None:
-        require(self.load <= devices, "load", self.load, f"must not exceed the {devices} devices")
+        hint = "it counts data subsets, and there is one per device"
+        require(self.load <= devices, "load", self.load, f"must be at most {devices}", hint)
         if self.values == "real" and (devices - self.load) % 2:
             raise ConfigError(
                 f'values = "real" requires that the number of devices ({devices}) minus the load '

@@ -30,12 +30,8 @@ class DracoRepetition(Draco):
     def check(self, devices: int) -> None:
         loads = [load for load in range(3, devices + 1) if devices % load == 0]
         place = bisect_left(loads, self.load)
-        nearest = " or ".join(map(str, loads[max(place - 1, 0) : place + 1]))
-        hint = (
-            f"the devices form equal groups, so try {nearest}"
-            if nearest
-            else "use at least 3 devices"
-        )
+        nearest = " or ".join(map(str, loads[max(place - 1, 0) : place + 1])) or "more devices"
+        hint = f"the devices form groups of that size, so try {nearest}"
         require(self.load in loads, "load", self.load, f"must be a divisor of {devices}", hint)
 
     def width(self, dimension: int) -> int:

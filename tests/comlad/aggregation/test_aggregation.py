@@ -33,14 +33,14 @@ class TestAggregate:
 
     @pytest.mark.parametrize("table", RULES, ids=name_of)
     @pytest.mark.filterwarnings("ignore:.*withstands only")
-    def test_equals_the_rule_in_a_run(self, table: dict[str, Any]) -> None:
+    def test_equals_the_aggregator_in_a_run(self, table: dict[str, Any]) -> None:
         vectors = random_vectors()
 
         result = aggregate(vectors, table, f=2, rng=0)
 
         assert result.tobytes() == apply(AGGREGATORS.read(table), vectors, 2).tobytes()
 
-    def test_takes_a_rule_its_kind_or_its_table(self) -> None:
+    def test_takes_an_aggregator_its_kind_or_its_table(self) -> None:
         vectors = random_vectors()
         chain = Aggregation(TrimmedMean(0.2), (NNM,))
         table = {"kind": "trimmed-mean", "trim": 0.2, "before": [{"kind": "nnm"}]}
@@ -160,7 +160,7 @@ def test_refuses_an_aggregator_that_defines_check_in_place_of_shortfall(base: ty
 
 @dataclass(frozen=True, slots=True)
 class Recorder:
-    """A rule that records its contexts and returns the first vector."""
+    """An aggregator that records its contexts and returns the first vector."""
 
     contexts: list[Context] = field(default_factory=list)
 
@@ -192,7 +192,7 @@ def test_keeps_a_finite_row_whose_sum_overflows() -> None:
     assert recorder.contexts[0].f == 1
 
 
-def test_gives_a_coordinate_wise_rule_one_block_at_a_time() -> None:
+def test_gives_a_coordinate_wise_aggregator_one_block_at_a_time() -> None:
     widths = []
 
     class Widths(Median):
@@ -226,7 +226,7 @@ def test_passes_device_ids_on_unless_vectors_are_merged() -> None:
     assert [seen.devices for seen in recorder.contexts] == [devices, None]
 
 
-def test_has_the_kappa_of_its_rule_after_the_pre_aggregations() -> None:
+def test_has_the_kappa_of_its_aggregator_after_the_pre_aggregations() -> None:
     kappa = Median().kappa(10, 2)
 
     assert Aggregation(Median(), (NNM,)).kappa(10, 2) == pytest.approx(2 * (1 + kappa))

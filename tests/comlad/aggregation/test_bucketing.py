@@ -61,7 +61,7 @@ def test_refuses_empty_buckets() -> None:
         Bucketing(0)
 
 
-def test_gives_the_rule_the_number_of_byzantine_buckets() -> None:
+def test_gives_the_aggregator_the_number_of_byzantine_buckets() -> None:
     # Trimming drops the Byzantine vectors, whichever buckets they are in.
     vectors = np.vstack([np.ones((8, 2)), np.full((2, 2), 1e9)])
 

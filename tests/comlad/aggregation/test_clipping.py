@@ -104,7 +104,7 @@ class TestAdaptiveRobustClipping:
                 added = ARC.kappa_before(0.5, n, f) - 0.5
                 assert 0 <= added <= 2 * f / (n - 2 * f) + 1e-12
 
-    def test_adds_to_the_kappa_of_the_rule(self) -> None:
+    def test_adds_to_the_kappa_of_the_aggregator(self) -> None:
         added = 32 / (80 - 32)
 
         assert Aggregation(Median(), (ARC,)).kappa(100, 20) == pytest.approx(64 / 9 + added)

@@ -1,4 +1,4 @@
-"""A weighted rule is the rule without weights on w_i copies of each vector."""
+"""A weighted aggregator is the aggregator without weights on w_i copies of each vector."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -28,7 +28,7 @@ def on_copies(table: Any, vectors: NDArray[Any], weights: Any, f: int) -> NDArra
 
 
 def cases(count: int) -> Iterator[tuple[NDArray[np.float64], NDArray[np.int64], int]]:
-    """Vectors, unequal weights and F. Without ties, which rules break at random."""
+    """Vectors, unequal weights and F. Without ties, which aggregators break at random."""
     rng = fresh_rng()
     for _ in range(count):
         weights = rng.permutation(9)[: rng.integers(4, 8)] + 1
@@ -36,7 +36,7 @@ def cases(count: int) -> Iterator[tuple[NDArray[np.float64], NDArray[np.int64], 
 
 
 @pytest.mark.parametrize("table", OF_COPIES, ids=name_of)
-def test_is_the_rule_on_copies(table: dict[str, Any]) -> None:
+def test_is_the_aggregator_on_copies(table: dict[str, Any]) -> None:
     for case in cases(20):
         assert weighted(table, *case) == pytest.approx(on_copies(table, *case), abs=1e-6)
 
@@ -131,7 +131,9 @@ class First(Median):
         (First(), "uses_weights = True"),
     ],
 )
-def test_a_rule_without_a_weighted_version_names_the_way_out(rule: Any, way_out: str) -> None:
+def test_an_aggregator_without_a_weighted_version_names_the_way_out(
+    rule: Any, way_out: str
+) -> None:
     with raises("conflict") as caught:
         weighted(rule, random_vectors(), range(1, 12), 5)
 
@@ -154,5 +156,5 @@ def test_weighted_krum_uses_the_configured_number_of_neighbors() -> None:
         assert weighted(table, *case) == on_copies(table, *case) == [chosen]
 
 
-def test_all_other_rules_are_tested() -> None:
+def test_all_other_aggregators_are_tested() -> None:
     assert {table["kind"] for table in WEIGHTED} == {*AGGREGATORS.builtin} - {"bulyan", "smea"}

@@ -1,4 +1,4 @@
-"""The contract of every rule and pre-aggregation."""
+"""The contract of every aggregator and pre-aggregator."""
 
 from typing import Any
 
@@ -193,7 +193,7 @@ class TestEveryPreAggregator:
 
     @pytest.mark.parametrize("n", [12, 30])
     @pytest.mark.parametrize("rule", COORDINATE_WISE)
-    def test_gives_the_same_to_a_rule_by_blocks(
+    def test_gives_the_same_to_an_aggregator_by_blocks(
         self, table: dict[str, Any], rule: str, n: int
     ) -> None:
         vectors, preaggregator = random_vectors(n, 20_000), PREAGGREGATORS.read(table)

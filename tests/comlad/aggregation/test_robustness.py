@@ -1,4 +1,4 @@
-"""The robustness that rules claim, against Byzantine vectors far away and near by."""
+"""The robustness that aggregators claim, against Byzantine vectors far away and near by."""
 
 import itertools
 import math
@@ -32,7 +32,7 @@ def works_for(rule: Aggregation, n: int, f: int) -> bool:
 
 
 def claims_robustness(table: dict[str, Any], n: int, f: int) -> bool:
-    """Whether f of n vectors, however far away, should not move the rule far."""
+    """Whether f of n vectors, however far away, should not move the aggregator far."""
     rule = AGGREGATORS.read(table)
     if isinstance(rule, TrimmedMean | Phocas):
         return TrimmedMean(rule.trim).removed_count(n, f) >= f
@@ -44,7 +44,7 @@ def claims_robustness(table: dict[str, Any], n: int, f: int) -> bool:
 
 
 def robust_rules(before: list[tuple[dict[str, Any], ...]], *sizes: tuple[int, int]) -> list[Any]:
-    """Every rule after each of the pre-aggregations, with each (n, f) for which it has a κ."""
+    """Every aggregator after each of the pre-aggregators, with each (n, f) for which it has a κ."""
     cases = []
     for table, parts, (n, f) in itertools.product(RULES, before, sizes):
         chain = Aggregation(AGGREGATORS.read(table), tuple(map(PREAGGREGATORS.read, parts)))
@@ -55,7 +55,7 @@ def robust_rules(before: list[tuple[dict[str, Any], ...]], *sizes: tuple[int, in
 
 
 class TestBreakdown:
-    """No rule that claims to be robust is moved far by f vectors, wherever they are."""
+    """No aggregator that claims to be robust is moved far by f vectors, wherever they are."""
 
     CASES = pytest.mark.parametrize(
         ("table", "n", "f"),
@@ -87,7 +87,7 @@ class TestBreakdown:
 
 
 class TestKappa:
-    """(f, κ)-robustness (Allouah et al., AISTATS 2023, Definition 2) of all rules with a κ."""
+    """(f, κ)-robustness (Allouah et al., AISTATS 2023, Definition 2) wherever κ is proven."""
 
     @pytest.mark.parametrize(
         ("rule", "n", "f"), robust_rules([()], (5, 1), (8, 3), (9, 4), (11, 2))

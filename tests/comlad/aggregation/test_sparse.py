@@ -1,4 +1,4 @@
-"""Rules on sparse vectors, against the same rules on the dense matrix."""
+"""Rules on sparse vectors, against the same aggregators on the dense matrix."""
 
 from typing import Any
 
@@ -63,7 +63,7 @@ def test_has_a_sample_of_every_sparse_aggregator() -> None:
 class TestEverySparseAggregator:
     @repeatable
     @given(vectors=MATRICES)
-    def test_agrees_with_the_dense_rule(self, table: dict[str, Any], vectors: Any) -> None:
+    def test_agrees_with_the_dense_aggregator(self, table: dict[str, Any], vectors: Any) -> None:
         f = (len(vectors) - 1) // 3
 
         sparse = aggregate_sparse(table, *without_zeros(vectors), vectors.shape, f)
@@ -76,7 +76,7 @@ class TestEverySparseAggregator:
     @pytest.mark.parametrize("n", [301])
     @pytest.mark.parametrize("density", [0.01, 0.3, 1.0])
     @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-    def test_agrees_with_the_dense_rule_on_many_vectors(
+    def test_agrees_with_the_dense_aggregator_on_many_vectors(
         self, table: dict[str, Any], n: int, density: float, dtype: type[np.floating[Any]]
     ) -> None:
         rng = fresh_rng()

@@ -26,7 +26,7 @@ def test_a_share_is_not_lost_to_rounding() -> None:
     assert Weighting.of({0: 29, 1: 71}, 0.29).byzantine() == 29
 
 
-def test_refuses_to_tolerate_half_of_the_samples_if_the_rule_uses_f() -> None:
+def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> None:
     weighting = Weighting.of(SITES, 1, SITES)
 
     weighting.check(CLIPPED, "tolerate")
@@ -37,7 +37,7 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_rule_uses_f() -> None:
     assert all(fact in str(caught.value) for fact in ("device 0", "55.1 %", "tolerate = 0.18"))
 
 
-def test_names_the_devices_that_the_rule_must_trust() -> None:
+def test_names_the_devices_that_the_aggregator_must_trust() -> None:
     weighting = Weighting.of(SITES, 0.1, SITES)
 
     assert weighting.unprotected(TRIMMED) == [0, 1, 2]

@@ -114,7 +114,7 @@ def attacks(rule: Any, f: int, **options: Any) -> list[Any]:
 
 @pytest.mark.parametrize("which", [0, 1], ids=["opt-alie", "opt-ipm"])
 class TestBoth:
-    def test_the_rule_is_tried_on_the_honest_vectors_and_f_copies(self, which: int) -> None:
+    def test_the_aggregator_is_tried_on_the_honest_vectors_and_f_copies(self, which: int) -> None:
         rule, rows = RecordingMean(), rows_of()
 
         attacks(rule, 2, tolerate=3)[which](view_of(rows, byzantine=(0, 3)))
@@ -126,7 +126,7 @@ class TestBoth:
             assert context.f == 3
             assert context.devices == tuple(range(7))
 
-    def test_the_rule_has_the_same_random_draws_in_each_try(self, which: int) -> None:
+    def test_the_aggregator_has_the_same_random_draws_in_each_try(self, which: int) -> None:
         rule = RecordingMean()
 
         attacks(rule, 2)[which](view_of(rows_of()))
@@ -134,7 +134,7 @@ class TestBoth:
         assert len({float(context.rng.random()) for _, context in rule.calls}) == 1
         assert all(context.f == 2 for _, context in rule.calls)
 
-    def test_no_other_factor_is_worse_for_the_rule(self, which: int) -> None:
+    def test_no_other_factor_is_worse_for_the_aggregator(self, which: int) -> None:
         rows, rule = rows_of(), TrimmedMean(2)
         honest = rows[2:]
         mean, deviation = honest.mean(axis=0), honest.std(axis=0, ddof=1)
@@ -168,7 +168,7 @@ class TestBoth:
         assert attack(view) is attack(view)
         assert len(rule.calls) == 20
 
-    def test_a_rule_that_cannot_run_is_refused(self, which: int) -> None:
+    def test_an_aggregator_that_cannot_run_is_refused(self, which: int) -> None:
         with raises("too-few-replies", "aggregator"):
             attacks(TrimmedMean(4), 2)[which].check(7)
 

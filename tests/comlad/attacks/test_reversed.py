@@ -79,10 +79,10 @@ class TestNormHiding:
 
     @pytest.mark.parametrize("seed", range(3))
     @pytest.mark.parametrize(("f", "beta"), [(30, 0.3), (10, 0.2), (49, 0.5)])
-    def test_is_as_long_as_a_rule_accepts_that_drops_the_longest(
+    def test_is_as_long_as_an_aggregator_accepts_that_drops_the_longest(
         self, f: int, beta: float, seed: int
     ) -> None:
-        """Of 100 vectors the rule keeps the ⌈(1 − β) 100⌉ shortest."""
+        """Of 100 vectors the aggregator keeps the ⌈(1 − β) 100⌉ shortest."""
         rng = fresh_rng(seed)
         rows = rng.normal(1, 1, (100, 3)) * rng.exponential(1, (100, 1))
         length = float(np.linalg.norm(NormHiding(beta)(view_of(rows, byzantine=range(f)))))
@@ -95,7 +95,7 @@ class TestNormHiding:
         assert kept(length) == f
         assert kept(length * (1 + 2e-6)) < f
 
-    def test_is_the_shortest_if_the_rule_keeps_fewer_than_f(self) -> None:
+    def test_is_the_shortest_if_the_aggregator_keeps_fewer_than_f(self) -> None:
         vector = NormHiding(0.7, 4)(view_of(self.LADDER))
 
         assert np.linalg.norm(vector) == pytest.approx(1, rel=2e-6)

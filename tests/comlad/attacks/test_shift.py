@@ -36,7 +36,7 @@ def test_has_the_same_noise_in_all_rounds() -> None:
 
 
 @pytest.mark.parametrize("rule", ["mean", "multi-krum"])
-def test_adapts_its_size_to_the_rule(rule: str) -> None:
+def test_adapts_its_size_to_the_aggregator(rule: str) -> None:
     table = {"kind": "shift", "size": 3, "aggregator": {"kind": rule}}
 
     fixed, adapted = (

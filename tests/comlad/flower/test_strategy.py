@@ -88,7 +88,7 @@ def train(
         "centered-clipping",
     ],
 )
-def test_any_rule_withstands_byzantine_updates(aggregator: Any) -> None:
+def test_any_aggregator_withstands_byzantine_updates(aggregator: Any) -> None:
     strategy = RobustStrategy(aggregator, f=2, rng=0)
 
     update, _ = train(strategy, 10, lambda node: reply(-1e6 if node > 8 else 1.0))
@@ -210,7 +210,7 @@ def test_evaluation_survives_malformed_replies(caplog: pytest.LogCaptureFixture)
 @pytest.mark.parametrize(
     ("aggregator", "f", "nodes"), [("krum", 2, 7), ("median", 2, 5), ("median", 0.2, 5)]
 )
-def test_waits_for_as_many_nodes_as_the_rule_needs(
+def test_waits_for_as_many_nodes_as_the_aggregator_needs(
     aggregator: str, f: int | float, nodes: int
 ) -> None:
     assert RobustStrategy(aggregator, f).min_train_nodes == nodes

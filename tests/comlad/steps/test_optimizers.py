@@ -35,7 +35,7 @@ def test_makes_the_steps_of_a_loop_in_pytorch(name: str, keys: dict[str, float])
         theirs.step()
         schedule.step()
 
-    ours = trained({"kind": name.lower(), "warmup": 4, **keys}, gradients)
+    ours = trained({"kind": name.lower(), "warmup": 4, "clip": 1.0, **keys}, gradients)
 
     assert ours == pytest.approx(model.numpy(), rel=1e-5)
 
