@@ -1,4 +1,4 @@
-"""What the devices of a run say of themselves. The server bounds it, and cannot verify it."""
+"""Values that devices report about themselves, which the server can bound but not verify."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -10,10 +10,7 @@ from comlad.wire import ReadyClaims
 
 
 class Claims:
-    """The latest numbers of samples and scales, and metrics and builds that are not recorded yet.
-
-    A device has metrics at most once for each model that the server evaluates.
-    """
+    """The latest sample counts and scales, and the metrics and builds not yet recorded."""
 
     def __init__(self) -> None:
         self.samples: dict[int, int] = {}  # by device id
@@ -25,7 +22,7 @@ class Claims:
         self._unlike: dict[int, str] = {}
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
-        """Replace what these devices claimed on an earlier stream."""
+        """Replace the counts and scales that these devices reported earlier."""
         for claimed, latest in ((counts.samples, self.samples), (counts.held_out, self.held_out)):
             for device in devices:
                 latest.pop(device, None)
@@ -34,7 +31,7 @@ class Claims:
         self.scales |= {device: scales for device, scales in stated if scales}
 
     def set_build(self, devices: Sequence[int], build: str, is_unlike: bool) -> bool:
-        """Keep the build of devices, which may compute other last bits; returns if that is new."""
+        """Record the devices' build and whether it rounds differently; return True if new."""
         is_new = any(self._builds.get(device) != (build, is_unlike) for device in devices)
         self._builds |= dict.fromkeys(devices, (build, is_unlike))
         if is_new and is_unlike:
@@ -42,23 +39,17 @@ class Claims:
         return is_new
 
     def add_metrics(self, metrics: Iterable[ClaimedMetrics], open_round: int) -> None:
-        """Add the metrics of a Report.
-
-        After a broken stream a device may report again; its first metrics are kept.
-
-        Raises:
-            MessageError: They are those of a model that was not sent yet.
-        """
+        """Add the metrics of a Report; if a device reports a round twice, the first one counts."""
         for claimed in metrics:
             if claimed.round > open_round:
-                reason = f"a Report on round {claimed.round}: must be at most {open_round}"
-                raise MessageError(reason)
+                reason = f"a Report refers to round {claimed.round}, which has not started yet"
+                raise MessageError(reason, key="round", code="unexpected")
             if claimed.round > self._rounds.get(claimed.device, -1):
                 self._rounds[claimed.device] = claimed.round
                 self._metrics.append(claimed)
 
     def recorded_in(self, record: RoundRecord) -> RoundRecord:
-        """The record with the metrics and the unlike builds since the last call."""
+        """Add the metrics and mismatched builds since the last call to a record."""
         if self._metrics or self._unlike:
             record = replace(record, claimed=tuple(self._metrics), unlike=self._unlike)
             self._metrics, self._unlike = [], {}

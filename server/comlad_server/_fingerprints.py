@@ -9,18 +9,14 @@ from comlad.experiment import Prepared
 from comlad.runs import printable
 from comlad_server._events import Event
 
-# From so many parameters on, a gradient for each process would delay the first round.
+# From this number of parameters on, one gradient per process would delay the first round.
 _LARGE = 2**22
 
 
 class Fingerprints:
-    """The server's own fingerprints. That of a device is a claim: no round depends on it.
+    """Computes the server's fingerprints. A device's fingerprint is unverified and only reported.
 
-    With a large model and without audits, no further gradient is computed for a build whose first
-    process was like the server.
-
-    Args:
-        prepared: The experiment.
+    With a large model and no audits, a build that has matched once is not checked again.
     """
 
     def __init__(self, prepared: Prepared) -> None:
@@ -40,7 +36,7 @@ class Fingerprints:
         self._lock = asyncio.Lock()  # each gradient needs the memory of a model
 
     async def compare(self, devices: Sequence[int], claimed: Arithmetic) -> Event | None:
-        """The event `alike` or `unlike` of a process; None if it was not compared."""
+        """Return the match or mismatch event for a process; None if it was not compared."""
         if not claimed.fingerprint:
             return None
         subset = self._probe.subset_for(devices)
@@ -50,7 +46,7 @@ class Fingerprints:
             if self._once_per_build and claimed.build:
                 self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
             self._by_subset[subset] = asyncio.create_task(self._compute(subset))
-        # Shielded, so that a peer that joins and leaves cannot have it computed again.
+        # Shielded, so that a peer cannot force a recomputation by leaving and rejoining.
         if not (own := await asyncio.shield(self._by_subset[subset])):
             return None
         fields = {"devices": list(devices), "build": printable(claimed.build) or "unknown build"}
@@ -69,12 +65,12 @@ class Fingerprints:
             return await asyncio.to_thread(self._probe.fingerprint, subset)
 
     def _effect(self) -> str:
-        """The consequence of a host with other last bits for this experiment."""
-        prepared, text = self._prepared, "the run may not repeat bit for bit"
+        """Explain how different floating-point rounding affects this experiment."""
+        prepared, text = self._prepared, "the run may not be bitwise reproducible"
         if prepared.decoder is not None:
-            text += f"; decoding takes relative differences of {prepared.rounding:.0e} for rounding"
+            text += f"; decoding tolerates relative differences up to {prepared.rounding:.0e}"
             stages = chain_stages(prepared.experiment.compressor)
             if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
-                text += ", but where a last bit changes a choice of the compressor, an honest "
+                text += ", but if rounding changes what the compressor selects, an honest "
                 text += "device counts as Byzantine in that round"
         return text

@@ -1,7 +1,6 @@
-"""Bytes on the network interfaces of this host or container, from the system's counters.
+"""Count the bytes on the network interfaces of this host or container.
 
-An interface counts all its traffic. That is the traffic of the devices only if nothing else uses
-the interface, which the server cannot find out: --count-link states it.
+An interface counts all of its traffic; --count-link asserts that nothing else uses it.
 """
 
 import socket
@@ -19,25 +18,21 @@ _NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
 
 class LinkCounter:
-    """Counts the interfaces that carry streams, from its construction on.
-
-    Raises:
-        ConfigError: The system is not Linux.
-    """
+    """Counts the traffic of the interfaces that carry streams, starting at construction."""
 
     def __init__(self) -> None:
         if sys.platform != "linux":
-            raise ConfigError(f"--count-link: must be Linux to be counted, found {sys.platform}")
+            raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
         self._before = _read_counters()
         self._devices: dict[str, tuple[int, ...]] = {}  # behind each interface
 
     def add(self, stream: Stream) -> None:
-        """Find the interface of a stream: none if the peer is on this host, or if unknown."""
+        """Find a stream's interface; it has none if the peer is local or the address is unknown."""
         addresses = stream.addresses
         stream.interface = name = _find_interface(*addresses) if addresses else None
         if name is None:
             return
-        # Devices stay after their stream has ended: packets may still be on their way.
+        # Keep devices whose stream has ended: their packets may still be in flight.
         devices = self._devices.get(name, stream.devices)
         if set(stream.devices) - set(devices):
             devices = tuple(sorted({*devices, *stream.devices}))
@@ -46,12 +41,10 @@ class LinkCounter:
     def count(
         self, streams: Iterable[Stream], others: Collection[Stream]
     ) -> Iterator[tuple[tuple[int, ...], Traffic | None]]:
-        """The traffic since the last call, with the devices behind it; None if it is unknown.
+        """Yield the devices behind each interface and its new traffic (None if unknown).
 
-        Args:
-            streams: Those whose connections are counted at the same time.
-            others: All others. An interface that carries one of these is left for a later
-                call, since its traffic would exceed that of the counted connections.
+        An interface that also carries one of the `others` is left for a later call, so that its
+        count stays comparable with the TCP counts of `streams`.
         """
         names: set[str] = set()
         for stream in streams:
@@ -67,7 +60,7 @@ class LinkCounter:
             before, after = self._before.get(name, _NO_TRAFFIC), now.get(name, _NO_TRAFFIC)
             self._before[name] = after
             traffic = Traffic(*(b - a for a, b in zip(before, after, strict=True)))
-            # Counters fall if the interface was removed: its last traffic is unknown.
+            # Counters decrease if the interface was removed: its last traffic is unknown.
             yield self._devices[name], None if min(traffic) < 0 else traffic
 
 
@@ -80,12 +73,12 @@ def _read_counters() -> dict[str, Traffic]:
 
 
 def _find_interface(address: str, peer: str) -> str | None:
-    """The interface with this address; None if it is not the only one, or the peer is local."""
+    """The interface with this address; None if it is ambiguous or the peer is local."""
     owners: dict[str, set[str]] = {}
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
             if entry.family in (socket.AF_INET, socket.AF_INET6):
-                # An address with a label of its own is listed as eth0:label.
+                # A labelled address is listed as eth0:label.
                 interface = name.partition(":")[0]
                 owners.setdefault(normalize_address(entry.address), set()).add(interface)
     names = owners.get(address, set())

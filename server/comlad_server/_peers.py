@@ -1,11 +1,10 @@
-"""The certificates of the server and its peers during a run: all expire, and some are revoked.
+"""Check peer certificates for revocation and expiry during a run.
 
-TLS checks a certificate when a connection begins, but gRPC has no revocation lists. Therefore every
-call is checked here, and the open calls of a certificate end when it is revoked. If it expires,
-they stay open, since a run should not lose devices in the middle: TLS refuses the next connection.
+gRPC does not support revocation lists, so every call is checked here, and open calls end when their
+certificate is revoked. Expiry does not end a call; TLS refuses the next connection instead.
 
-The server cannot sign crl.pem. It revokes the key of a device that an audit has caught with a file
-beside its own keys, caught/SERIAL.txt, which has the reason.
+The server cannot sign crl.pem. It revokes the certificate of a device that fails an audit by
+writing the reason to caught/SERIAL.txt in its own certificate directory.
 """
 
 import asyncio
@@ -37,65 +36,46 @@ from comlad_server.certificates import (
 
 logger = logging.getLogger(__name__)
 
-# Seconds between two looks at the files, and the longest time between two reports of all dates.
+# The interval for polling the files, and the maximum interval between reports of expiry dates.
 _LOOK_S, _REPORT_S = 1.0, 3600.0
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An open call.
+    """An open call and the peer's certificate."""
 
-    Args:
-        identity: The peer's; None: a call without TLS.
-        serial_number: Of the peer's certificate.
-        expires: The end of its validity, as Unix time.
-        end: Ends the call with an error.
-    """
-
-    identity: Identity | None
+    identity: Identity | None  # None without TLS
     serial_number: int = 0
-    expires: float = 0.0
+    expires: float = 0.0  # Unix time
     end: Callable[[MessageError], object] = lambda _: None
 
 
 class Peers:
-    """Admits calls by the certificates of their peers.
-
-    Args:
-        keys: The directory of the server's keys, as for --keys; None: no TLS, and all calls are
-            admitted.
-
-    Raises:
-        ConfigError: The list of revoked certificates is invalid.
-    """
+    """Admits calls by their certificates; without `keys` (no TLS), all calls are admitted."""
 
     def __init__(self, keys: Path | None = None) -> None:
         self._directory = None if keys is None else read_keys(keys, SERVER).directory
         self._revoked = RevocationList()
         self._caught: dict[int, str] = {}  # reasons by serial number
         self._calls: set[Call] = set()
-        self._joined: dict[int, Call] = {}  # the latest stream of each device, also if it has ended
-        # Called with a device whose latest key is revoked, and the reason.
+        self._joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
+        # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
-        self._have_changed = False  # the calls, since the last report
+        self._have_changed = False  # whether the calls changed since the last report
         if self._directory is not None:
             self._read_list(self._directory)
             self._caught = read_caught_keys(self._directory)
             for reason in self._caught.values():
-                logger.info("the server refuses a key, since %s", reason)
+                logger.info("refusing a revoked certificate: %s", reason)
 
     @contextmanager
     def admitted(
         self, context: grpc.aio.ServicerContext[Any, Any], identity: Identity | None
     ) -> Iterator[Call]:
-        """Admit a call while the block runs.
+        """Admit a call while the block runs, or raise MessageError for a revoked certificate.
 
-        If the certificate is revoked meanwhile, `Call.end` is called. Unless the block replaces it,
-        that cancels the block, which then raises the error.
-
-        Raises:
-            MessageError: The certificate is revoked: PERMISSION_DENIED.
+        A revocation during the block calls `Call.end`, which by default cancels the block.
         """
         if identity is None:
             yield Call(None)
@@ -127,11 +107,11 @@ class Peers:
             self._have_changed = True
 
     def note_join(self, devices: Iterable[int], call: Call) -> None:
-        """Keep the key with which devices have joined."""
+        """Record the certificate with which these devices joined."""
         self._joined |= dict.fromkeys(devices, call)
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
-        """Refuse the key of a caught device from now on, also in later runs."""
+        """Refuse an excluded device's certificate in this run and in later ones."""
         if self._directory is None or serial_number in self._caught:
             return
         self._caught[serial_number] = finding.sentence
@@ -139,14 +119,14 @@ class Peers:
             (folder := self._directory / "caught").mkdir(exist_ok=True)
             (file := folder / f"{serial_number:x}.txt").write_text(f"{finding.sentence}\n", "utf-8")
         except OSError as error:
-            text = "the key is refused in this run only (%s); run comlad keys DIR --revoke %d"
+            text = "could not save the revocation (%s); run comlad keys DIR --revoke %d"
             logger.warning(text, error, finding.device)
         else:
-            logger.warning("the key of device %d is revoked by %s", finding.device, file)
+            logger.warning("revoked the certificate of device %d; see %s", finding.device, file)
 
     @asynccontextmanager
     async def followed(self, observe: Observer) -> AsyncIterator[None]:
-        """While the block runs, end calls with revoked certificates, and report all dates."""
+        """While the block runs, end calls with revoked certificates, and report expiry dates."""
         if self._directory is None:
             yield
             return
@@ -175,25 +155,26 @@ class Peers:
         """Read the list; raises ConfigError if it is invalid or older than the one in use."""
         file, number = directory / "crl.pem", self._revoked.number
         if file_times(directory, file.name) == (None,) and not self._revoked.dates:
-            return  # keys of an older comlad
+            return  # older versions of comlad wrote no list
         newer = read_revocation_list(file, read_keys(directory).ca)
         if newer.number < number:
-            raise ConfigError(f"{file} has number {newer.number}: must be at least {number}")
+            message = f"{file} (number {newer.number}) is older than the list in use ({number})"
+            raise ConfigError(message, key="--keys", code="mismatch")
         self._revoked = newer
 
     def _update_list(self, directory: Path) -> None:
-        """Read the list again, and end the calls of certificates that are revoked now."""
+        """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revoked
         try:
             self._read_list(directory)
         except ConfigError as error:
-            logger.warning("the server keeps its old list of revoked keys: %s", error)
+            logger.warning("keeping the old revocation list: %s", error)
         if self._revoked.dates == before.dates:
             return
-        logger.info("the server refuses %d revoked keys", len(self._revoked.dates))
+        logger.info("the revocation list now has %d entries", len(self._revoked.dates))
         for device, call in self._joined.items():
             if (date := self._revoked.dates.get(call.serial_number)) is not None:
-                self.on_revoked(device, f"its key was revoked on {date:%Y-%m-%d}")
+                self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for call in list(self._calls):
             try:
                 self._check(call)
@@ -203,17 +184,14 @@ class Peers:
 
     def _check(self, call: Call) -> None:
         if (sentence := self._caught.get(call.serial_number)) is not None:
-            reason = f"the key of {call.identity} was revoked by an audit: {sentence}"
-            raise MessageError(reason, Status.PERMISSION_DENIED)
+            reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
+            raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
         if (date := self._revoked.dates.get(call.serial_number)) is not None:
-            reason = f"the key of {call.identity} was revoked on {date:%Y-%m-%d}: must be a new one"
-            raise MessageError(reason, Status.PERMISSION_DENIED)
+            reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
+            raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
 
     def _expiry_dates(self, directory: Path) -> dict[str, float]:
-        """When the certificates of the server, its authority and open calls expire, as Unix time.
-
-        The keys are the names of their directories in that of `comlad keys`.
-        """
+        """The expiry times of the server, CA and peer certificates, by directory name."""
         dates = {}
         with suppress(ConfigError):  # the files are being replaced
             dates = expiry_dates(read_keys(directory))

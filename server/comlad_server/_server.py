@@ -1,4 +1,4 @@
-"""The gRPC server of one run: its address, keys, services and signals."""
+"""The gRPC server of one run: its address, certificates, services and signals."""
 
 import asyncio
 import logging
@@ -25,7 +25,7 @@ from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._tls import choose_transport, server_credentials
 from comlad_server._training import TrainingRun
-from comlad_server._transport import connection_limit, transport_options
+from comlad_server._transport import cannot_listen, connection_limit, transport_options
 from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
 from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations
@@ -117,9 +117,7 @@ async def serve(
     transport = choose_transport(options.listen, options.keys, options.insecure)
     credentials = None if options.keys is None else server_credentials(options.keys)
     peers = Peers(options.keys)
-    page = None
-    if options.page is not None:
-        page = Dashboard(options.page, options.keys, options.page_public)
+    dashboard = Dashboard(options.page, options.keys, options.page_public) if options.page else None
     links = LinkCounter() if options.count_link else None
     resumed = finished = None
     if options.resume and options.resume_from is None:
@@ -176,7 +174,7 @@ async def serve(
                 afterwards.push_async_callback(_stay, late, options.stay_s, operations, peers)
                 await server.start()
                 operations.observe_start(address, metrics)
-                async with operations.shown_on(page, options.out):
+                async with operations.shown_on(dashboard, options.out):
                     async with peers.followed(operations.observe):
                         summary = await run.run()
                     operations.observe({"event": "finished", "directory": str(options.out)})
@@ -205,11 +203,7 @@ def _listen(
         else:
             port = server.add_secure_port(address, credentials)
     except RuntimeError as error:
-        raise ConfigError(
-            f"cannot listen on {address}: the port is in use, or the address is not local",
-            key="--listen",
-            code="unavailable",
-        ) from error
+        raise cannot_listen("--listen", address) from error
     return f"{address.rpartition(':')[0]}:{port}"
 
 

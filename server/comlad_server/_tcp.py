@@ -1,7 +1,6 @@
-"""Bytes on a TCP connection of this process, as the Linux kernel counts them (TCP_INFO).
+"""Read the kernel's byte counters of a TCP connection (TCP_INFO, Linux only).
 
-gRPC does not hand out its sockets. They are found among the open files of the process by the
-peer's address. Where a connection is not found, and on other systems, there is no count.
+gRPC does not expose its sockets, so they are found among the open files by the peer's address.
 """
 
 import os
@@ -43,10 +42,9 @@ class TcpCounter:
 
 
 def find_connection(peer: str) -> TcpCounter | None:
-    """The counter of the connection with a peer, named as in gRPC: "ipv4:127.0.0.1:4711".
+    """Find the connection to a peer such as "ipv4:127.0.0.1:4711".
 
-    It has a duplicate of the descriptor, which never refers to another connection, and
-    which the caller must close.
+    The counter holds a duplicate of the descriptor, which the caller must close.
     """
     if sys.platform != "linux" or not (address := _address(peer)):
         return None
@@ -65,7 +63,7 @@ def find_connection(peer: str) -> TcpCounter | None:
 
 
 def _duplicate(descriptor: int) -> socket.socket | None:
-    """A second descriptor of a socket; None if it is another file, or closed by now."""
+    """Duplicate a socket descriptor; None if it is not a socket or was closed."""
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
             return None

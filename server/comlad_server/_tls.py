@@ -1,4 +1,4 @@
-"""TLS with certificates at both ends: the server's own, and the identity of a peer."""
+"""Mutual TLS: the server's credentials and the identities of its peers."""
 
 import logging
 from pathlib import Path
@@ -17,34 +17,31 @@ _FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
 def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
-    """How devices connect, as in summary.json.
-
-    Raises:
-        ConfigError: Other hosts can reach the server, and there are neither keys nor --insecure.
-    """
+    """Return the transport name for summary.json, refusing unintended plaintext connections."""
     if keys is not None:
         if insecure:
-            raise ConfigError("--insecure: must be without --keys")
+            raise ConfigError(
+                "--insecure cannot be combined with --keys", key="--insecure", code="conflict"
+            )
         return "mtls"
     if is_loopback(listen):
         return "plaintext on loopback"
     if not insecure:
         raise ConfigError(
-            f"--listen {listen}: must have --keys DIR, or --insecure for a network in which all "
-            "hosts are trusted; only loopback addresses need neither"
+            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
+            "every host on the network is trusted",
+            key="--keys",
+            code="missing",
         )
     logger.warning(
-        "--insecure: nothing is encrypted, and whoever reaches %s can be any device", listen
+        "--insecure: traffic is unencrypted, and anyone who reaches %s can impersonate a device",
+        listen,
     )
     return "insecure"
 
 
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
-    """Mutual TLS with the keys in a directory, which are read again when the files change.
-
-    Raises:
-        ConfigError: A file is missing or wrong; says which and why.
-    """
+    """Load the credentials from a directory; they are reloaded when the files change."""
     keys = read_keys(directory, SERVER)
     check_keys(keys, SERVER)
     check_dates(keys)
@@ -57,14 +54,14 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
 
 
 class CertificateReloader:
-    """Takes up renewed keys: gRPC calls `fetch` in a thread at every handshake."""
+    """Picks up renewed certificates; gRPC calls `fetch` in a thread at every handshake."""
 
     def __init__(self, keys: Keys) -> None:
         self._directory = keys.directory
         self._seen = file_times(self._directory, *_FILES)
 
     def fetch(self) -> grpc.ServerCertificateConfiguration | None:
-        """The new keys; None if the current ones stay."""
+        """Return the new configuration, or None to keep the current one."""
         if (times := file_times(self._directory, *_FILES)) == self._seen:
             return None
         self._seen = times
@@ -72,21 +69,17 @@ class CertificateReloader:
             keys = read_keys(self._directory)
             check_keys(keys, SERVER)
             check_dates(keys)
-        except ConfigError as error:  # perhaps only some of the files are replaced yet
-            logger.warning("the server keeps its old keys, since the new ones are wrong: %s", error)
+        except ConfigError as error:  # the files may be only partly replaced
+            logger.warning("keeping the old certificate, because the new one is invalid: %s", error)
             return None
-        logger.info("the server uses the renewed keys in %s", self._directory)
+        logger.info("using the renewed certificate in %s", self._directory)
         return _configuration(keys)
 
 
 def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
-    """The identity in the certificate of a call's peer; None for a call without TLS.
-
-    Raises:
-        MessageError: The certificate has no identity, or several: UNAUTHENTICATED.
-    """
+    """The identity in the peer's certificate; None for a call without TLS."""
     properties = context.auth_context()
-    # Everything else needs a certificate, also if a later gRPC has other names for it.
+    # Fail closed: any other transport type requires a certificate.
     if properties.get("transport_security_type") == [b"insecure"]:
         return None
     names = [name.decode("ascii", "replace") for name in properties.get("peer_uri", ())]
@@ -94,42 +87,27 @@ def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | Non
         (identity,) = [parse_identity(name) for name in names]
     except (ConfigError, ValueError):
         raise MessageError(
-            f"a certificate for {', '.join(names)[:200] or 'no name'}: must have one name such as "
-            "urn:comlad:devices:0, as comlad keys gives",
+            f"the certificate is issued to {', '.join(names)[:200] or 'no name'}, but needs "
+            "exactly one name such as urn:comlad:devices:0; create it with comlad keys",
             Status.UNAUTHENTICATED,
         ) from None
     return identity
 
 
 def device_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
-    """The identity of a peer that must be a device; None for a call without TLS.
-
-    Raises:
-        MessageError: As above, or PERMISSION_DENIED if the certificate is not a device's.
-    """
-    identity = peer_identity(context)
-    if identity is not None and identity.role != "devices":
-        raise MessageError(
-            f"a call with the certificate of {identity}: must be a device's",
-            Status.PERMISSION_DENIED,
-        )
-    return identity
+    """Like `peer_identity`, but accept only devices."""
+    return _with_role(peer_identity(context), "device")
 
 
 def watcher_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
-    """The identity of a peer that must not be a device; None for a call without TLS.
+    """Like `peer_identity`, but refuse devices, which must not see each other's addresses."""
+    return _with_role(peer_identity(context), "watcher")
 
-    Devices must not see each other's addresses.
 
-    Raises:
-        MessageError: As above, or PERMISSION_DENIED if the certificate is a device's.
-    """
-    identity = peer_identity(context)
-    if identity is not None and identity.role == "devices":
-        raise MessageError(
-            f"a call with the certificate of {identity}: must be a watcher's",
-            Status.PERMISSION_DENIED,
-        )
+def _with_role(identity: Identity | None, role: str) -> Identity | None:
+    if identity is not None and (identity.role == "devices") != (role == "device"):
+        reason = f"this call requires a {role}'s certificate, not that of {identity}"
+        raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
     return identity
 
 
@@ -140,4 +118,6 @@ def _configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
 def _warn_if_readable(keys: Keys) -> None:
     path = keys.directory / "key.pem"
     if (mode := path.stat().st_mode & 0o777) & 0o004:
-        logger.warning("every user of this host can read %s (mode %o): must be 600", path, mode)
+        logger.warning(
+            "every user of this host can read %s (mode %o); run chmod 600 on it", path, mode
+        )

@@ -1,8 +1,6 @@
-"""The options of the gRPC server: what a peer can use of it before any of its messages is read.
+"""gRPC options that limit the memory, file descriptors and time that a peer can consume.
 
-They bound the memory, file descriptors and time that each connection takes. Names and effects are
-those of gRPC 1.80 to 1.85, tried with the peers of tests/hostile.py; gRPC ignores options that it
-does not know.
+They were tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown options.
 """
 
 import logging
@@ -15,14 +13,12 @@ from comlad.wire import transport_bound
 
 logger = logging.getLogger(__name__)
 
-# A device process needs two: its stream, and the dataset or its estimator state. Without a limit
-# 2000 silent calls took 45 MB and 10^5 calls that were reset at once 60 MB; with it 5 MB and 1 MB.
+# A device process needs two calls: its stream, and one to fetch data. Without this limit, 2000
+# idle calls used 45 MB; with it, 5 MB.
 _CALLS_PER_CONNECTION = 4
-# Besides one for each device: for watchers, health checks, devices whose old connection still
-# seems open, and peers that have not joined yet.
+# Spare connections for watchers, health checks, reconnecting devices and peers that have not joined.
 _MORE_CONNECTIONS = 128
-# A connection has its socket and the duplicate with which its bytes are counted; the other files
-# are the run's and gRPC's own.
+# Each connection uses its socket and a duplicate descriptor for counting bytes.
 _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
 
 
@@ -37,10 +33,8 @@ def transport_options(
         # gRPC reads a whole message before the server can check it.
         ("grpc.max_receive_message_length", largest),
         ("grpc.max_send_message_length", -1),
-        # A stream may send one message ahead of what is read. By default gRPC estimates from the
-        # peer's behaviour how much to allow, which the peer can exploit. On a link with a delay
-        # of 50 ms this is as fast; with 8 MB to send, 2^16 bytes were five times slower, and 2^20
-        # almost twice.
+        # Fix the flow-control window at one message; a peer could manipulate gRPC's own estimate.
+        # With 8 MB messages and 50 ms latency, a 1 MB window was almost twice as slow.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", largest),
         ("grpc.max_concurrent_streams", _CALLS_PER_CONNECTION),
@@ -50,7 +44,7 @@ def transport_options(
         # For connections that never complete the handshake of TLS or HTTP/2 (default: 2 minutes).
         ("grpc.server_handshake_timeout_ms", 10_000),
         ("grpc.max_allowed_incoming_connections", max_connections),
-        # Connections without a call take one of these places.
+        # Connections without a call also count towards that limit.
         ("grpc.max_connection_idle_ms", 60_000),
         # Detects hosts that vanished during a call.
         ("grpc.keepalive_time_ms", round(1000 * keepalive_s)),
@@ -61,14 +55,18 @@ def transport_options(
     ]
 
 
+def cannot_listen(option: str, address: str) -> ConfigError:
+    """The error for an address that cannot be bound."""
+    message = (
+        f"cannot listen on {address} ({option}): the port is in use, or the address is not local"
+    )
+    return ConfigError(message, key=option, code="unavailable")
+
+
 def connection_limit(prepared: Prepared) -> int:
-    """The largest number of connections at a time.
+    """Return the maximum number of connections, raising the open-file limit if necessary.
 
-    Raises the process's limit of open files for them if it can: a server without free files could
-    not write its results.
-
-    Raises:
-        ConfigError: The limit leaves no room for a connection.
+    Some descriptors are reserved, so that the server can always write its results.
     """
     wanted = prepared.experiment.devices.count + _MORE_CONNECTIONS
     files = _FILES_PER_CONNECTION * wanted + _OTHER_FILES
@@ -81,10 +79,12 @@ def connection_limit(prepared: Prepared) -> int:
     limit = (soft - _OTHER_FILES) // _FILES_PER_CONNECTION
     if limit < 1:
         raise ConfigError(
-            f"only {soft} files can be open: must be more; ulimit -n {files} is enough"
+            f"the limit of {soft} open files is too low; raise it with ulimit -n {files}",
+            code="unavailable",
         )
     logger.warning(
-        "at most %d connections, since only %d files can be open: ulimit -n %d allows all",
+        "accepting at most %d connections because of the limit of %d open files; raise it with "
+        "ulimit -n %d",
         limit,
         soft,
         files,

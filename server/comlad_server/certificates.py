@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPub
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from comlad.config import SERVER, SERVER_NAME, Identity, Keys, read_keys
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 from comlad.runs import reading
 
 __all__ = [
@@ -37,47 +37,30 @@ FileTimes = tuple[int | None, ...]
 
 @dataclass(frozen=True, slots=True)
 class RevocationList:
-    """The revoked certificates of an authority.
+    """The certificates that a CA has revoked."""
 
-    Args:
-        number: Of the list; a newer one has a greater number.
-        dates: When each certificate was revoked, by its serial number.
-    """
-
-    number: int = 0
-    dates: Mapping[int, datetime] = field(default_factory=dict)
+    number: int = 0  # increases with every new list
+    dates: Mapping[int, datetime] = field(default_factory=dict)  # by serial number
 
 
 def check_keys(keys: Keys, identity: Identity) -> x509.Certificate:
-    """The certificate, if the keys belong together and to an identity.
-
-    Raises:
-        ConfigError: A file is wrong; names it.
-    """
+    """Check that the key, certificate and CA match each other and the identity."""
     directory = keys.directory
     ca = _load(directory / "ca.pem", keys.ca)
     certificate = _load(directory / "cert.pem", keys.certificate)
     try:
         key = load_pem_private_key(keys.key, None)
     except (ValueError, TypeError) as error:
-        raise ConfigError(
-            f"--keys: {directory / 'key.pem'} must be a private key ({error})"
-        ) from error
+        raise _bad_file(directory / "key.pem", f"is not a private key ({error})") from error
     if key.public_key() != certificate.public_key():
-        raise ConfigError(
-            f"--keys: {directory / 'key.pem'} must be the key of the cert.pem beside it"
-        )
+        raise _bad_file(directory / "key.pem", "does not match cert.pem", "mismatch")
     try:
         certificate.verify_directly_issued_by(ca)
     except (InvalidSignature, ValueError, TypeError) as error:
-        raise ConfigError(
-            f"--keys: {directory / 'cert.pem'} must be issued by the ca.pem beside it"
-        ) from error
+        raise _bad_file(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
     if (names := _names(certificate)) != _expected(identity):
-        raise ConfigError(
-            f"--keys: {directory / 'cert.pem'} is for {', '.join(names) or 'nobody'}: "
-            f"must be for {', '.join(_expected(identity))}"
-        )
+        problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(_expected(identity))}"
+        raise _bad_file(directory / "cert.pem", problem, "mismatch")
     return certificate
 
 
@@ -89,37 +72,26 @@ def check_dates(keys: Keys) -> None:
         certificate = _load(path, data)
         first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if not first <= now <= last:
-            raise ConfigError(
-                f"--keys: {path} is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}: "
-                f"must be now, {now:%Y-%m-%d %H:%M} UTC; comlad keys --renew makes new ones"
-            )
+            problem = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}, but it is "
+            problem += f"now {now:%Y-%m-%d %H:%M} UTC; renew it with comlad keys --renew"
+            raise _bad_file(path, problem, "invalid-value")
 
 
 async def wait_for_clock(directory: Path) -> None:
-    """Wait until the server's certificate has become valid, with a warning each minute.
-
-    A host without a battery boots with a date long ago.
-
-    Raises:
-        ConfigError: The keys in the directory cannot be read.
-    """
+    """Wait until the certificate is valid; a host without a battery boots with an old date."""
     for seconds in count():
         keys, now = read_keys(directory, SERVER), datetime.now(UTC)
         path = keys.directory / "cert.pem"
         if (first := _load(path, keys.certificate).not_valid_before_utc) <= now:
             return
         if seconds % 60 == 0:
-            text = "%s is valid from %s, and it is %s UTC by the clock here; waiting"
+            text = "%s is valid from %s, but the local clock shows %s UTC; waiting"
             logger.warning(text, path, f"{first:%Y-%m-%d %H:%M}", f"{now:%Y-%m-%d %H:%M}")
         await asyncio.sleep(1)
 
 
 def read_caught_keys(directory: Path) -> dict[int, str]:
-    """By serial number, why audits of the server with these keys have revoked a certificate.
-
-    Raises:
-        ConfigError: A file caught/SERIAL.txt cannot be read.
-    """
+    """Read why audits revoked certificates, by serial number."""
     reasons = {}
     for file in sorted(directory.glob("caught/*.txt")):
         with reading(file):
@@ -128,30 +100,22 @@ def read_caught_keys(directory: Path) -> dict[int, str]:
 
 
 def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
-    """Read an X.509 certificate revocation list.
-
-    Args:
-        path: The file, in PEM.
-        ca: The certificate of the authority, in PEM.
-
-    Raises:
-        ConfigError: The file cannot be read, or is not a list of this authority.
-    """
+    """Read a PEM revocation list, and verify its signature with the CA certificate."""
     key = _load(path.with_name("ca.pem"), ca).public_key()
     try:
         found = x509.load_pem_x509_crl(path.read_bytes())
         number = found.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
         dates = {each.serial_number: each.revocation_date_utc for each in found}
         is_signed = found.is_signature_valid(cast(CertificateIssuerPublicKeyTypes, key))
-    except Exception as error:  # cryptography has many for invalid files
-        raise ConfigError(f"{path} must be a certificate revocation list ({error})") from error
+    except Exception as error:  # cryptography raises many types for invalid files
+        raise _bad_file(path, f"is not a certificate revocation list ({error})") from error
     if not is_signed:
-        raise ConfigError(f"{path} must be signed by the authority of the ca.pem beside it")
+        raise _bad_file(path, "was not signed by ca.pem", "mismatch")
     return RevocationList(number, dates)
 
 
 def expiry_dates(keys: Keys) -> dict[str, float]:
-    """When the certificates of the server and its authority expire, as Unix time."""
+    """The expiry times of the server and CA certificates, in Unix time."""
     files = {"server": ("cert.pem", keys.certificate), "authority": ("ca.pem", keys.ca)}
     return {
         name: _load(keys.directory / file, data).not_valid_after_utc.timestamp()
@@ -160,7 +124,7 @@ def expiry_dates(keys: Keys) -> dict[str, float]:
 
 
 def file_times(directory: Path, *names: str) -> FileTimes:
-    """Changes if one of these files does; a missing file has no time."""
+    """The modification times of these files; None for a missing file."""
     times: list[int | None] = []
     for name in names:
         try:
@@ -174,7 +138,11 @@ def _load(path: Path, data: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(data)
     except ValueError as error:
-        raise ConfigError(f"--keys: {path} must be a certificate ({error})") from error
+        raise _bad_file(path, f"is not a certificate ({error})") from error
+
+
+def _bad_file(path: Path, problem: str, code: ErrorCode = "unreadable") -> ConfigError:
+    return ConfigError(f"{path} {problem}", key="--keys", code=code)
 
 
 def _names(certificate: x509.Certificate) -> list[str]:

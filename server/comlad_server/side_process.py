@@ -1,7 +1,7 @@
-"""A process beside a run, such as that of the page or of a tracker.
+"""A helper process of a run, such as the dashboard or a tracker.
 
-It has a low priority, its failure does not matter to the run, and it outlives the signals that end
-the run, so that it can show the last rounds. Its stdin is a socket, whose end is that of the run.
+It has a low priority, and its failure does not affect the run. It ignores the signals that stop the
+run, so that it can show the last rounds. Its stdin is a socket that closes when the run ends.
 """
 
 import os
@@ -23,10 +23,8 @@ class SideProcess:
     """Starts a process whose module calls `run_beside`.
 
     Args:
-        command: The module and its arguments.
         warn: Called at most once, with the reason, if the process fails or cannot be started.
-        talk: Uses the socket, in a thread, until there is nothing more to read from it.
-        descriptors: Files that the process inherits.
+        talk: Called in a thread; uses the socket until it is closed.
     """
 
     def __init__(
@@ -66,7 +64,7 @@ class SideProcess:
             self._process.wait()
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to a process that still runs; an end by it is no failure."""
+        """Signal the process if it is still running; its exit then does not count as a failure."""
         if self._process is not None and self._process.poll() is None:
             self._is_killed = True
             self._process.send_signal(number)
@@ -81,8 +79,8 @@ class SideProcess:
             try:
                 self._process.wait(patience_s)
             except subprocess.TimeoutExpired:
-                self._warn(f"took more than {patience_s:g} s after the run")
-            finally:  # also after Ctrl-C
+                self._warn(f"did not finish within {patience_s:g} s after the run")
+            finally:  # even after Ctrl-C
                 self.kill()
                 self._thread.join()
             self._output.seek(0)
@@ -102,7 +100,7 @@ class SideProcess:
 
 def run_beside(main: Callable[..., object], niceness: int) -> None:
     """Call the main function of a side process with its socket and its arguments."""
-    # It ends with the run: systemd, for instance, sends the signal to all processes at once.
+    # systemd signals all processes at once, but this one must outlive the run.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with suppress(OSError):  # not allowed in some sandboxes
         os.nice(niceness)
@@ -113,5 +111,5 @@ def run_beside(main: Callable[..., object], niceness: int) -> None:
 
 
 def process_environment() -> dict[str, str]:
-    """The environment of a process that shares the machine: BLAS reserves memory per thread."""
+    """The environment for a child process, with one BLAS thread to save memory."""
     return {**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}

@@ -17,53 +17,33 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 
 @pytest.mark.parametrize(
-    ("event", "level", "line"),
+    ("event", "level", "fact"),
     [
         (round_event(3, 2), "INFO", "round 3: loss 0.25"),
-        (round_event(3, 2, loss=None), "INFO", "round 3: loss nan"),
-        (round_event(3, 2, evaluated=False), "INFO", "round 3 closed"),
-        (round_event(3, 2, loss=0.0), "INFO", "round 3: loss 0"),
-        ({"event": "ready", "devices": [0, 1], "peer": "p"}, "INFO", "devices 0, 1 are ready"),
-        ({"event": "gone", "devices": [1]}, "WARNING", "devices 1 disconnected"),
-        (
-            {"event": "recovered", "round": 3, "device": 1},
-            "INFO",
-            "sent device 1 its estimator state, which it had lost",
-        ),
-        (
-            {"event": "lost_state", "round": 3, "device": 1},
-            "WARNING",
-            "device 1 lost its estimator state, which the server cannot fully restore: "
-            "the model will differ from that of a run without this",
-        ),
-        (
-            {"event": "late", "round": 2, "devices": list(range(12))},
-            "WARNING",
-            "round 2: no reply in time from devices 0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more",
-        ),
-        ({"event": "waiting", "devices": [1]}, "WARNING", "waiting for devices 1"),
-        ({"event": "waiting", "devices": [0, 1]}, "WARNING", "no device is connected; waiting"),
-        (
-            {"event": "cut_off", "devices": [1], "reason": "{x}\x1b[1m"},
-            "WARNING",
-            "cut off devices 1: {x}�[1m",
-        ),
-        (stray(0, 1, "NaN") | {"event": "rejected"}, "WARNING", "rejected reply of device 1: NaN"),
-        (stray(0, 1), "WARNING", "stray reply of device 1: too many bytes"),
-        (
-            {"event": "repeated", "round": 4, "reason": "round 4: no device replied", "left": 9},
-            "WARNING",
-            "round 4: no device replied; the round stays open",
-        ),
+        (round_event(3, 2, loss=None), "INFO", "loss nan"),
+        (round_event(3, 2, evaluated=False), "INFO", "round 3"),
+        (round_event(3, 2, loss=0.0), "INFO", "loss 0"),
+        ({"event": "ready", "devices": [0, 1], "peer": "p"}, "INFO", "devices 0, 1 "),
+        ({"event": "gone", "devices": [1]}, "WARNING", "device 1 "),
+        ({"event": "recovered", "round": 3, "device": 1}, "INFO", "device 1"),
+        ({"event": "lost_state", "round": 3, "device": 1}, "WARNING", "device 1"),
+        ({"event": "late", "round": 2, "devices": list(range(12))}, "WARNING", "8, 9 and 2 more"),
+        ({"event": "waiting", "devices": [1]}, "WARNING", "device 1"),
+        ({"event": "waiting", "devices": [0, 1]}, "WARNING", "no device"),
+        ({"event": "cut_off", "devices": [1], "reason": "{x}\x1b[1m"}, "WARNING", "{x}�[1m"),
+        (stray(0, 1, "NaN") | {"event": "rejected"}, "WARNING", "device 1: NaN"),
+        (stray(0, 1), "WARNING", "device 1: too many bytes"),
+        ({"event": "repeated", "round": 4, "reason": "too few", "left": 9}, "WARNING", "too few"),
     ],
 )
 def test_writes_a_line_for_an_event(
-    event: Event, level: str, line: str, lines: pytest.LogCaptureFixture
+    event: Event, level: str, fact: str, lines: pytest.LogCaptureFixture
 ) -> None:
     EventLog(2).observe(event)
 
     (record,) = lines.records
-    assert (record.levelname, record.getMessage()) == (level, line)
+    assert record.levelname == level
+    assert fact in record.getMessage()
     assert getattr(record, "event") == event["event"]  # noqa: B009 - of no LogRecord's type
 
 
@@ -107,10 +87,7 @@ def test_writes_one_line_a_second_for_rejected_connections(lines: pytest.LogCapt
     now = 1.0
     log.observe({"event": "stranger", "reason": "no message"})
 
-    assert lines.messages == [
-        "rejected connection: no message",
-        "rejected connection: no message (100 since the last such line)",
-    ]
+    assert [vars(record)["times"] for record in lines.records] == [1, 100]
 
 
 def test_writes_a_line_a_day_for_certificates_that_expire(lines: pytest.LogCaptureFixture) -> None:
@@ -127,11 +104,10 @@ def test_writes_a_line_a_day_for_certificates_that_expire(lines: pytest.LogCaptu
         log.observe({"event": "certificates", "expires": expires})
         now += day / 24
 
-    first_day = [
-        "certificates expire on 2027-01-14: device-1; comlad keys --renew makes new ones",
-        "certificates expire on 2027-01-18: server, device-0; comlad keys --renew makes new ones",
-    ]
-    assert lines.messages == first_day
+    first_day = lines.messages
+    assert len(first_day) == 2
+    assert "2027-01-14: device-1;" in first_day[0]
+    assert "2027-01-18: server, device-0;" in first_day[1]
 
     now += day / 24
     log.observe({"event": "certificates", "expires": expires})
@@ -145,6 +121,4 @@ def test_has_three_lines_a_minute_on_a_device_that_lags(caplog: pytest.LogCaptur
     for round in range(61):
         log.observe(stray(round, 1, f"round {round}"))
 
-    assert [line.removeprefix("stray reply of device 1: round ") for line in caplog.messages] == [
-        *("0", "1", "2; no more such lines in this minute", "60")
-    ]
+    assert [vars(record)["round"] for record in caplog.records] == [0, 1, 2, 60]

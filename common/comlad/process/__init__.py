@@ -1,1 +1,1 @@
-"""Resources of one operating-system process: memory, cores, signals, logs and gRPC settings."""
+"""Resources of one operating-system process: memory, threads, signals, logs and gRPC settings."""

@@ -1,4 +1,4 @@
-"""Settings of the garbage collector and of glibc's malloc; quick to import."""
+"""Process-wide settings of the garbage collector and glibc's malloc; only a `main` may use them."""
 
 import atexit
 import ctypes
@@ -21,15 +21,15 @@ MAX_KEPT_BYTES = 2**25
 
 
 def skip_collection_at_exit() -> None:
-    """Let the program end without a search for reference cycles, which takes 0.1 s or more."""
+    """Skip the garbage collection at exit, which takes 0.1 s or more."""
     atexit.register(gc.freeze)
 
 
 def keep_freed_memory() -> None:
     """Keep freed arrays of up to 32 MiB for the next round.
 
-    Otherwise the system provides and clears the memory of every message and vector again: with 13
-    dense vectors of 431,080 float32, that takes two thirds of the server's time in a round.
+    Otherwise the kernel maps and zeroes every message and vector again, which takes two thirds of
+    the server's time per round with 13 dense updates of 431,080 float32 values.
     """
     _set(_MMAP_THRESHOLD, MAX_KEPT_BYTES)
     _set(_TRIM_THRESHOLD, 2**30)
@@ -37,16 +37,13 @@ def keep_freed_memory() -> None:
 
 
 def return_freed_memory() -> None:
-    """Give the system the memory that imports have used and freed."""
+    """Return memory that was freed after imports to the operating system."""
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def share_freed_memory() -> None:
-    """Let threads that start later use the heaps that there are.
-
-    Otherwise each thread of gRPC keeps buffers of its own: 100 MB with four long replies a round.
-    """
+    """Share one heap among new threads; per-thread heaps cost 100 MB with four large replies."""
     _set(_ARENA_MAX, 1)
 
 

@@ -11,6 +11,6 @@ def available_cores() -> int:
 
 
 def usable_cores() -> list[int]:
-    """The numbers of the cores that this process may use."""
-    affinity = getattr(os, "sched_getaffinity", None)  # not everywhere
+    """The ids of the cores that this process may use."""
+    affinity = getattr(os, "sched_getaffinity", None)  # missing on macOS
     return sorted(affinity(0)) if affinity else list(range(os.cpu_count() or 1))

@@ -20,7 +20,7 @@ KEEPALIVE_S, MIN_KEEPALIVE_S = 20.0, 1.0
 def configure_grpc() -> None:
     """Set the environment variables that gRPC reads when it is first imported."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its log lines would repeat ours
-    # getaddrinfo, as in ping. gRPC's own resolver knows only /etc/hosts and DNS.
+    # Use getaddrinfo; gRPC's own resolver supports only /etc/hosts and DNS.
     os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 
@@ -31,12 +31,12 @@ def add_keepalive_option(parser: argparse.ArgumentParser) -> None:
         type=float,
         default=KEEPALIVE_S,
         metavar="SECONDS",
-        help="time between pings on an idle connection; set it to a third of the idle limit of a "
-        "balancer or firewall on the way (default: %(default)g)",
+        help="interval between pings on an idle connection; use a third of the idle timeout of "
+        "any load balancer or firewall in between (default: %(default)g)",
     )
 
 
 def check_keepalive(seconds: float) -> None:
     """Raise ConfigError for an invalid --keepalive."""
-    requirement = f"must be from {MIN_KEEPALIVE_S:g} to 3600 seconds"
+    requirement = f"must be between {MIN_KEEPALIVE_S:g} and 3600 seconds"
     require(MIN_KEEPALIVE_S <= seconds <= 3600, "--keepalive", seconds, requirement)

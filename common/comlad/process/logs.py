@@ -1,4 +1,4 @@
-"""The log of every program on stderr: text, or JSON lines."""
+"""Logging to stderr, as text or JSON lines, for all programs."""
 
 import argparse
 import logging
@@ -13,7 +13,7 @@ def add_log_options(parser: argparse.ArgumentParser) -> None:
         "--log-level",
         default="info",
         choices=["debug", "info", "warning", "error"],
-        help="lowest level of log messages; debug adds tracebacks (default: %(default)s)",
+        help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
     parser.add_argument(
         "--log-format",
@@ -24,7 +24,7 @@ def add_log_options(parser: argparse.ArgumentParser) -> None:
 
 
 def start_logging(level: str, form: str) -> None:
-    """Write the log to stderr, as --log-level and --log-format say."""
+    """Configure logging from --log-level and --log-format."""
     text = "%(asctime)s %(levelname)s %(message)s"
     logging.basicConfig(level=level.upper(), format=text)
     for client in ("httpx", "httpx2"):  # they log every request of a model download
@@ -35,7 +35,7 @@ def start_logging(level: str, form: str) -> None:
 
 
 def report_error(program: str, error: object, form: str) -> None:
-    """Write the error that ends a program to stderr, in the format of its log."""
+    """Write a fatal error to stderr in the log format."""
     if form == "json":
         logging.getLogger(program).error("%s", error)
     else:

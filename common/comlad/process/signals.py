@@ -1,8 +1,7 @@
-"""The signals that stop a program, and the time that it may take to stop.
+"""Handle termination signals, and limit the time that a program takes to stop.
 
-Python runs a handler in the main thread, between two of its instructions, and an event loop only
-between two of its tasks: neither during a long gradient. Therefore a thread reads the signals from
-the descriptor to which the interpreter writes them as they arrive.
+Python runs signal handlers only between bytecode instructions, so not during a long gradient
+computation. A thread therefore reads the signals from the interpreter's wakeup descriptor.
 """
 
 import os
@@ -17,17 +16,17 @@ __all__ = ["POSTPONE_EXIT", "exit_in_time", "handle_signals"]
 _SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 # The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
 _STOP_S, _CLEAN_UP_S = 8.0, 1.0
-# A person who has waited as long after Ctrl-C is told of the second one.
+# This long after Ctrl-C, mention that a second Ctrl-C exits immediately.
 _HINT_S = 2.0
 
-# Held during work that SIGTERM waits for beyond its time, such as writing a checkpoint.
+# Held during work that may outlast the SIGTERM deadline, such as writing a checkpoint.
 POSTPONE_EXIT = Lock()
 
 
 @contextmanager
 def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterator[None]:
     """Call a function on SIGINT, SIGTERM and SIGHUP, but leave SIGHUP ignored under nohup."""
-    if current_thread() is not main_thread():  # the signals are another program's
+    if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
     before = {
@@ -50,15 +49,15 @@ def exit_in_time(
 ) -> Iterator[None]:
     """End the process soon after a second Ctrl-C, and within 10 s after SIGTERM or SIGHUP.
 
-    Once a signal has come this holds after the block, too, since Python waits for threads at its
-    exit. With uvloop, which takes the descriptor when it starts, enter the block in a coroutine.
+    After a signal the deadline outlives the block, because Python waits for threads at exit. uvloop
+    takes over the wakeup descriptor when it starts, so enter the block inside a coroutine.
 
     Args:
-        status: The exit status of a process that has not stopped by itself.
-        report: Called with the reason before that.
+        status: The exit status of a forced exit.
+        report: Called with the reason before a forced exit.
         stop: Called with the first signal, in another thread.
     """
-    if current_thread() is not main_thread():  # the signals are another program's
+    if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
     _reset_signals_after_fork()
@@ -79,7 +78,7 @@ def exit_in_time(
 
 
 class _Deadline:
-    """The threads of `exit_in_time`, with its arguments."""
+    """The background threads of `exit_in_time`."""
 
     def __init__(
         self, status: int, report: Callable[[str], object], stop: Callable[[signal.Signals], object]
@@ -96,23 +95,25 @@ class _Deadline:
 
     def _receive(self, number: signal.Signals) -> None:
         is_first, self.has_begun = not self.has_begun, True
-        if number != signal.SIGINT:  # programs such as timeout send these twice: no haste
+        if number != signal.SIGINT:  # timeout(1) sends these twice, so a repeat is not urgent
             _call_later(_STOP_S, self._interrupt)
         elif not is_first:
             self._exit()
         elif os.isatty(2):
-            _call_later(_HINT_S, lambda: self._report("stopping; Ctrl-C again ends it at once"))
+            _call_later(
+                _HINT_S, lambda: self._report("stopping; press Ctrl-C again to exit immediately")
+            )
         if is_first:
             self._stop(number)
 
     def _interrupt(self) -> None:
-        """Act as a second Ctrl-C, whose handler may yet end child processes or write results."""
+        """Simulate a second Ctrl-C, whose handler can still end child processes or save results."""
         with POSTPONE_EXIT:
             os.kill(os.getpid(), signal.SIGINT)
         self._exit()
 
     def _exit(self) -> None:
-        self._exiting.acquire()  # for good: one thread reports
+        self._exiting.acquire()  # never released, so that only one thread reports
         Event().wait(_CLEAN_UP_S)
         with suppress(OSError, ValueError):  # the terminal may be gone
             self._report("stopped in the middle of a computation; checkpoints are kept")
@@ -125,11 +126,11 @@ def _call_later(seconds: float, function: Callable[[], object]) -> None:
     timer.start()
 
 
-@cache  # once in a process
+@cache  # once per process
 def _reset_signals_after_fork() -> None:
-    """Keep our handlers and descriptor from the workers of `multiprocessing`.
+    """Reset the handlers and the wakeup descriptor in forked `multiprocessing` workers.
 
-    A pool ends them by SIGTERM, which they would outlive, and which would stop this process.
+    Otherwise the SIGTERM with which a pool ends its workers would stop this process instead.
     """
     thread = local()
 

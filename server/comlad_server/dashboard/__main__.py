@@ -1,55 +1,49 @@
-"""The process that serves the page; `_process` starts it."""
+"""The entry point of the dashboard process."""
 
 import signal
 import socket
-import threading
 import time
 from pathlib import Path
 
 from comlad_server.dashboard import write_page
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._document import render
+from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import RunLink
+from comlad_server.dashboard._views import Views
 from comlad_server.side_process import run_beside
 
-# How long the page of a short run stays for a browser that has just been opened, from its start.
-_FIRST_LOOK_S = 10.0
-# How long slow browsers may take to read the last view.
-_LAST_LOOK_S = 5.0
+# The minimum lifetime, so that a browser that is still starting can show a short run.
+_MIN_LIFETIME_S = 10.0
+# Time that slow browsers get to read the final view.
+_LAST_VIEW_S = 5.0
 
 
 def main(link: socket.socket, listener: str) -> None:
-    """Serve the page until the run is over."""
-    started_s = time.monotonic()
-    run = RunLink(link)
+    """Serve the dashboard until the run is over."""
+    started_s, run = time.monotonic(), RunLink(link)
     settings = run.settings
     directory = Path(settings.run) if settings.run else None
-
-    def open_site() -> Site:
-        from comlad_server.dashboard._document import live_document
-        from comlad_server.dashboard._views import Views
-
-        views = Views(Path(settings.root), directory, run.status, run.is_over)
-        return Site(live_document(), views)
-
-    server = PageServer(
-        socket.socket(fileno=int(listener)),
+    server = DashboardServer(
+        render(None),
+        Views(Path(settings.root), directory, run.status, run.is_over),
         Access(settings.token, settings.cookie),
         TlsKeys(Path(settings.keys)) if settings.keys else None,
-        open_site,
         run.is_healthy,
     )
-    threading.Thread(target=server.serve_forever, args=(3600.0,), daemon=True).start()
-    run.follow()
-    try:
-        if directory is not None:
-            write_page(directory)
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from `Dashboard.hurry`
-            if not run.is_hurried:
-                server.has_shown_end.wait(max(started_s + _FIRST_LOOK_S - time.monotonic(), 0.0))
-    finally:
-        server.wait_for_watchers(_LAST_LOOK_S)
+    with server.serving(socket.socket(fileno=int(listener))):
+        run.follow()
+        try:
+            if directory is not None:
+                write_page(directory)
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)  # for `Dashboard.hurry`
+                if not run.is_hurried:
+                    server.has_shown_end.wait(
+                        max(started_s + _MIN_LIFETIME_S - time.monotonic(), 0)
+                    )
+        finally:
+            server.wait_for_streams(_LAST_VIEW_S)
 
 
 if __name__ == "__main__":
-    run_beside(main, niceness=5)  # the page must be usable while the run uses all cores
+    run_beside(main, niceness=5)  # the dashboard must stay responsive while the run uses all cores

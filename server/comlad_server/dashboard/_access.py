@@ -1,57 +1,45 @@
-"""Access to the page: by address, token or certificate.
+"""Access control for the dashboard.
 
-On a loopback address, and on one that was declared public, everyone who can connect. Then the Host
-header must not be a name that another site could have given to this address. Elsewhere a request
-needs the token of the printed URL, which becomes a cookie, or the certificate of a watcher.
+On a loopback or public address anyone may read, but the Host header must be localhost or an IP
+address, which prevents DNS rebinding. On any other address a request needs the token from the
+printed URL, which is then stored in a cookie, or a watcher's certificate.
 """
 
 import ssl
+from collections.abc import Mapping
 from dataclasses import dataclass
-from email.message import Message
 from hmac import compare_digest
-from ipaddress import ip_address
 from pathlib import Path
-from socket import socket
 from typing import Any
-from urllib.parse import parse_qs
 
 from comlad.config import parse_identity, read_keys
 from comlad.errors import ConfigError
+from comlad_server.certificates import FileTimes, file_times, read_revocation_list
+from comlad_server.dashboard._process import is_address
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Decides about requests.
-
-    Args:
-        token: What a request must have; empty: everyone may read.
-        cookie: The name of the cookie with the token.
-    """
+    """The required token (empty if anyone may read), and the name of its cookie."""
 
     token: str
     cookie: str
 
-    def problem(self, headers: Message, is_watcher: bool) -> str:
-        """Why a request is refused; empty if it is not.
-
-        Args:
-            headers: Of the request.
-            is_watcher: Whether it came with a watcher's certificate.
-        """
+    def refusal(self, headers: Mapping[str, str], is_watcher: bool) -> str:
+        """Return the reason to refuse a request, or an empty string to allow it."""
         if not self.token:
             host = headers.get("Host", "")
-            return "" if is_address(host) else f"Host is {host!r}: must be localhost or an address"
+            return "" if is_address(host) else f"use localhost or an IP address, not {host!r}"
         cookies = headers.get("Cookie", "").split(";")
         if is_watcher or any(_equal(each.strip(), self._pair) for each in cookies):
             return ""
-        return "no access: open the URL with the token that the server printed at its start"
+        return "access denied; open the URL with the token that the server printed at startup"
 
-    def new_cookie(self, query: str, is_encrypted: bool) -> str:
-        """The cookie for a URL with the token; empty if it has none or a wrong one."""
-        found = parse_qs(query).get("token", [""])[0]
-        if not self.token or not _equal(found, self.token):
+    def new_cookie(self, token: str, is_encrypted: bool) -> str:
+        """Return the Set-Cookie value for the correct token, otherwise an empty string."""
+        if not self.token or not _equal(token, self.token):
             return ""
-        # Lax, not Strict: a link in a chat must work.
+        # Lax rather than Strict, so that links from other sites work.
         return f"{self._pair}; Path=/; HttpOnly; SameSite=Lax{'; Secure' * is_encrypted}"
 
     @property
@@ -60,34 +48,22 @@ class Access:
 
 
 class TlsKeys:
-    """The server's keys, which are read again when they are renewed.
-
-    Args:
-        directory: Of the server's ca.pem, cert.pem, key.pem and crl.pem.
-    """
+    """The server's certificate and revocation list, reloaded when the files change."""
 
     def __init__(self, directory: Path) -> None:
-        # Not needed without TLS, and large.
-        from comlad_server.certificates import FileTimes, file_times, read_revocation_list
-
         self._directory = directory
-        self._file_times, self._read_list = file_times, read_revocation_list
         self._seen: FileTimes = ()
         self._context: ssl.SSLContext
         self._revoked: set[int] = set()
         self._update()
 
-    def wrap(self, connection: socket) -> ssl.SSLSocket:
-        """A connection with TLS, before the handshake."""
+    def context(self) -> ssl.SSLContext:
+        """The TLS context for a new connection."""
         self._update()
-        return self._context.wrap_socket(
-            connection, server_side=True, do_handshake_on_connect=False
-        )
+        return self._context
 
-    def is_watcher(self, connection: ssl.SSLSocket) -> bool:
-        """Whether the peer has a certificate that is not a device's and not revoked."""
-        # If there is one, the handshake has verified it.
-        certificate: dict[str, Any] = connection.getpeercert() or {}
+    def is_watcher(self, certificate: Mapping[str, Any] | None) -> bool:
+        """Return True for a verified certificate that is neither revoked nor a device's."""
         if not certificate or int(certificate["serialNumber"], 16) in self._revoked:
             return False
         names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
@@ -99,7 +75,7 @@ class TlsKeys:
 
     def _update(self) -> None:
         names = ("ca.pem", "cert.pem", "key.pem", "crl.pem")
-        if (times := self._file_times(self._directory, *names)) == self._seen:
+        if (times := file_times(self._directory, *names)) == self._seen:
             return
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -109,8 +85,8 @@ class TlsKeys:
             revoked = set[int]()
             if times[-1] is not None:
                 ca = read_keys(self._directory).ca
-                revoked = {*self._read_list(self._directory / "crl.pem", ca).dates}
-        except (OSError, ConfigError):  # ssl.SSLError, too: only some of the files are replaced yet
+                revoked = {*read_revocation_list(self._directory / "crl.pem", ca).dates}
+        except (OSError, ConfigError):  # the files may be only partly replaced
             if not self._seen:
                 raise
             return
@@ -119,15 +95,3 @@ class TlsKeys:
 
 def _equal(one: str, other: str) -> bool:
     return compare_digest(one.encode(), other.encode())
-
-
-def is_address(host: str) -> bool:
-    """Whether a Host header is localhost or an IP address, with or without a port."""
-    name = host if host.endswith("]") else host.rpartition(":")[0] or host
-    if name.lower() == "localhost":
-        return True
-    try:
-        ip_address(name.removeprefix("[").removesuffix("]"))
-    except ValueError:
-        return False
-    return True

@@ -1,4 +1,4 @@
-"""The contents of the page for one run: its status, a thinned curve, and mean distances."""
+"""The dashboard's data for one run: status, downsampled curves and mean distances."""
 
 import os
 from collections import deque
@@ -16,12 +16,7 @@ _MEAN_ROUNDS = 10
 
 
 def find_runs(root: Path, depth: int) -> list[Path]:
-    """The directories of all runs at and below a directory, in the order of their names.
-
-    Args:
-        root: The directory.
-        depth: The largest number of directories below each other.
-    """
+    """Find the run directories up to `depth` levels below `root`, sorted by name."""
     runs = []
     for name, subdirectories, files in os.walk(root):
         directory = Path(name)
@@ -35,31 +30,18 @@ def find_runs(root: Path, depth: int) -> list[Path]:
 
 
 class RunContents:
-    """Follows a run, and keeps as much as a page shows.
-
-    Args:
-        directory: The run's.
-    """
+    """Follows the files of a run, and keeps only the data that the dashboard shows."""
 
     def __init__(self, directory: Path) -> None:
         self._run = RunReader(directory)
         self._clear()
 
     def view(self, status: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """The contents of the page, as a JSON object.
+        """Build the JSON view, with the server's live `status` if there is one.
 
-        Its keys: `experiment`, as in experiment.toml; `byzantine`, the ids of the devices that are
-        configured as Byzantine, or None if they are redrawn in every round; `status`; `curve`,
-        lists of equal length with the numbers of `Totals.row` after evaluated rounds, or, if the
-        server has no samples, with the medians of what devices claim; and `replies`, as in
-        rounds.jsonl, but means over the last 10 rounds that have them, since one round is mostly
-        noise. If the Byzantine devices are redrawn, they are of the last one.
-
-        Args:
-            status: That of the server, as `comlad watch --json` prints it; None: that of the files.
-
-        Raises:
-            ConfigError: The files are missing or not written by a run.
+        `byzantine` is None if the Byzantine devices are redrawn every round. If the server has no
+        evaluation data, `curve` contains the medians of the metrics that devices report. `replies`
+        is averaged over the last 10 measured rounds, because a single round is mostly noise.
         """
         run = self._run
         with reading(run.directory):
@@ -67,7 +49,7 @@ class RunContents:
                 self._add(record)
             if not run.totals.rounds:
                 self._clear()
-            # Not the whole experiment, whose other parts may need PyTorch.
+            # Parse only [devices]: other components may require PyTorch.
             devices, seed = read_fields(Devices, run.experiment["devices"]), run.experiment["seed"]
             return {
                 "experiment": run.experiment,
@@ -95,7 +77,7 @@ class RunContents:
 
 
 def _medians(claims: Sequence[Mapping[str, Any]]) -> dict[str, float]:
-    """The median of each claimed metric, so that a few devices cannot make it up."""
+    """The median of each reported metric, which a few Byzantine devices cannot control."""
     return {
         f"median_claimed_{name}": median(values)
         for name in ("loss", "accuracy")
@@ -120,8 +102,8 @@ def _mean(*values: float | None) -> float | None:
 def _mean_distances(rounds: Sequence[Sequence[float | None]]) -> list[float | None]:
     """The mean distance of each device.
 
-    All distances change as the model does. If a device was not measured in some of the rounds, its
-    mean is multiplied by the typical distance in all rounds over that in its own ones.
+    Distances drift as training proceeds. The mean of a device that missed some rounds is therefore
+    rescaled by the ratio of the typical distance in all rounds to that in its own rounds.
     """
     medians = [median([each for each in of if each is not None] or [0.0]) for of in rounds]
     typical = sum(medians) / len(medians)

@@ -1,19 +1,16 @@
-"""The numbers of a run over its rounds, thinned so that a plot still shows every peak."""
+"""Downsample the metrics of a run so that a plot still shows every peak."""
 
 import math
 from collections.abc import Collection, Iterator, Mapping
 
-Row = Mapping[str, float]  # as `Totals.row` gives them
+Row = Mapping[str, float]  # from `Totals.row`
 
 
 class Curve:
-    """Numbers after evaluated rounds; after all rounds if the server evaluates no model.
+    """The rows of the evaluated rounds, or of all rounds if the server does not evaluate.
 
-    If there are too many, only those rounds are kept in which a metric has its lowest or highest
-    value among 2, 4, 8, … rounds, besides the first and the last round.
-
-    Args:
-        limit: The largest number of rounds in `columns`.
+    Beyond `limit` rows, rounds are grouped into ranges of 2, 4, 8, ... Only the first row, the last
+    row, and each metric's minimum and maximum in each range are kept.
     """
 
     def __init__(self, limit: int = 1000) -> None:
@@ -24,18 +21,13 @@ class Curve:
     def _clear(self) -> None:
         self._ends: list[Row] = []
         self._width = 1  # the number of rounds in a range
-        # By the number of the range, and by metric and sign: the row with the extreme value.
+        # The row with the extreme value, by range index and then by metric and sign.
         self._ranges: dict[int, dict[tuple[str, int], Row]] = {}
 
     def add(self, row: Row, metrics: Collection[str]) -> None:
-        """Add the numbers after the next round.
-
-        Args:
-            row: The numbers.
-            metrics: The names of those that come from an evaluation of the model.
-        """
+        """Add the next round; `metrics` names the values that come from an evaluation."""
         if metrics and not self._metrics:
-            self._clear()  # these rounds were before the first evaluation
+            self._clear()  # drop the rounds before the first evaluation
         if metrics or not self._metrics:
             self._metrics = tuple(metrics)
             self._ends = [*self._ends[:1], row]
@@ -44,7 +36,7 @@ class Curve:
                 self._widen()
 
     def columns(self) -> dict[str, list[float | None]]:
-        """The numbers by name, in the order of the rounds; None where there is none."""
+        """The values by name, in round order; None marks a missing value."""
         kept = {row["rounds"]: row for row in (*self._ends, *self._rows())}
         rows = [kept[rounds] for rounds in sorted(kept)]
         names = dict.fromkeys(name for row in rows for name in row)
@@ -53,7 +45,7 @@ class Curve:
     def _most_rows(self) -> int:
         if self._width == 1:
             return len(self._ranges)
-        # The lowest, the highest and a NaN of each metric; the first and the last round.
+        # The minimum, the maximum and a NaN for each metric, plus the first and last round.
         in_range = min(self._width, 3 * max(len(self._metrics), 1))
         return len(self._ranges) * in_range + 2
 

@@ -1,4 +1,4 @@
-"""The page as one HTML document: live, or with the finished runs in it."""
+"""The dashboard as a single HTML document."""
 
 import json
 import os
@@ -14,32 +14,31 @@ _SCRIPTS = ("text", "run", "curves", "distances", "devices", "page")
 _STATIC = Path(__file__).with_name("static")
 
 
-def live_document() -> str:
-    """The page that gets its runs from the server."""
-    return _document(None)
+def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
+    """Write page.html, a self-contained dashboard of one or more runs, and return its path.
 
-
-def write_page(out: Path, runs: Sequence[Path]) -> Path:
-    """Write page.html to a directory; see `comlad_server.dashboard.write_page`."""
+    The file goes to `out`, or by default to the first run's directory.
+    """
+    runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
-    path = out / "page.html"
+    path = (out or directory) / "page.html"
     draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
     try:
-        draft.write_text(_document(views), "utf-8")
+        draft.write_text(render(views), "utf-8")
         draft.replace(path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be written ({error})") from error
+        raise ConfigError(f"cannot write {path} ({error})", code="unwritable") from error
     return path
 
 
-def _document(views: Sequence[dict[str, Any]] | None) -> str:
-    """The page; views None: it asks a server for them."""
+def render(views: Sequence[dict[str, Any]] | None) -> str:
+    """Render the dashboard with embedded views; if None, it fetches them from the server."""
     return Template(_read("page.html")).substitute(
         style=_read("uplot/uPlot.min.css") + _read("page.css"),
         licence=_read("uplot/LICENSE"),
         plots=_read("uplot/uPlot.iife.min.js"),
-        # Names in it come from outside: "</script>" must not end the element.
+        # Names in the views are untrusted: "</script>" must not end the element.
         views=json.dumps(views).replace("<", "\\u003c"),
         program="\n".join(_read(f"{name}.js") for name in _SCRIPTS),
     )

@@ -1,8 +1,8 @@
-"""The process that serves the page, and its connection to the process of the run.
+"""Start the dashboard process, and connect it to the process of the run.
 
-A socket pair carries lines. The first has the settings of the page. When somebody looks, the page
-sends an empty line, and gets an object with `is_healthy` and `status`. The last such object comes
-after the end of the run. If the run is killed, the socket is closed without it.
+The two exchange JSON lines over a socket pair. The run first sends the settings. The dashboard
+then polls with an empty line, and receives `is_healthy` and `status`. The run sends a final state
+when it ends; if it is killed, the socket closes without one.
 """
 
 import json
@@ -18,54 +18,39 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 from comlad.config import SERVER, check_address, is_loopback, read_keys
-from comlad.errors import ConfigError
-from comlad_server.dashboard._access import is_address
+from comlad_server._transport import cannot_listen
 from comlad_server.side_process import SideProcess
 
 logger = logging.getLogger(__name__)
 
 _WILDCARDS = ("0.0.0.0", "[::]")
-# Connections that may wait to be accepted.
-_WAITING_CONNECTIONS = 128
-# The longest time for the end: a slow browser, and the file page.html of a run with many rounds.
+# Time allowed after the run, for slow browsers and for writing page.html.
 _END_S = 60.0
-# How long the page waits for a status, and the shortest time between two requests for it.
+# The timeout of a status request, and the minimum interval between two requests.
 _ANSWER_S, _INTERVAL_S = 2.0, 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class PageSettings:
-    """The settings of the process that serves the page.
+class Settings:
+    """The settings of the dashboard process."""
 
-    Args:
-        root: The directory with all runs that are shown.
-        run: The directory of the run in progress; empty: none.
-        token: What a URL must have; empty: everyone who can connect may read.
-        cookie: The name of the cookie with the token.
-        keys: The directory of the server's keys; empty: no TLS.
-    """
-
-    root: str
-    run: str
-    token: str
+    root: str  # the directory that is searched for runs
+    run: str  # the directory of the live run, if any
+    token: str  # empty if anyone may read
     cookie: str
-    keys: str
+    keys: str  # the server's certificate directory; empty without TLS
 
 
 class Dashboard:
-    """The page at an address, which is bound at once. `start` begins to serve it.
+    """Binds HOST:PORT immediately; `start` begins serving.
 
-    Args:
-        address: HOST:PORT; port 0: any free port.
-        keys: The directory of the server's keys, for an address that is not loopback.
-        is_public: Whether everyone who can connect may read, without token and TLS.
-
-    Raises:
-        ConfigError: The address cannot be listened on, or a key is missing.
+    Unless the address is loopback or `is_public` is set, requests need a token, and `keys`
+    enables TLS.
     """
 
     def __init__(self, address: str, keys: Path | None = None, is_public: bool = False) -> None:
@@ -74,7 +59,7 @@ class Dashboard:
         host, port = address.rpartition(":")[0], self._listener.getsockname()[1]
         is_open = is_public or is_loopback(address)
         self._token = "" if is_open else secrets.token_urlsafe(16)
-        self._cookie = f"comlad-{port}"  # browsers have the same cookies for all ports of a host
+        self._cookie = f"comlad-{port}"  # browsers share cookies between the ports of a host
         self._keys = None if is_open or keys is None else read_keys(keys, SERVER).directory
         if host in _WILDCARDS or (is_open and not is_address(host)):
             host = "localhost" if is_open else socket.gethostname()
@@ -90,19 +75,18 @@ class Dashboard:
         status: Callable[[], dict[str, Any] | None] = lambda: None,
         is_healthy: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Start the process. If that fails, or the process does later, there is a warning.
+        """Start the process; a failure, now or later, is only logged.
 
         Args:
-            run: The directory of the run in progress, which gets a page.html at its end, if any.
-            root: The directory with all runs that are shown; None: that with the run's.
-            status: Returns the status of this run as JSON; None: it is read from the files.
-            is_healthy: Whether devices can connect, for /health.
+            run: The directory of the live run, if any; page.html is written there at the end.
+            root: The directory that is searched for runs (default: the parent of `run`).
+            status: Returns the live status as JSON, or None to read it from the files.
         """
         if root is None:
             assert run is not None
             parent = run.absolute().parent
             root = run if parent == parent.parent else parent  # not the root of the file system
-        settings = PageSettings(
+        settings = Settings(
             root=str(root.absolute()),
             run="" if run is None else str(run.absolute()),
             token=self._token,
@@ -119,21 +103,22 @@ class Dashboard:
                 _send(link, state())
             _send(link, state() | {"is_hurried": self._is_hurried})
 
-        warn = partial(logger.warning, "the page failed, which does not matter to the run: %s")
+        warn = partial(logger.warning, "the dashboard failed, but the run continues: %s")
         listener = self._listener.fileno()
-        self._process = SideProcess(["comlad_server.dashboard", str(listener)], warn, answer, [listener])
+        self._process = SideProcess(
+            ["comlad_server.dashboard", str(listener)], warn, answer, [listener]
+        )
         self._listener.close()
 
     def wait(self) -> None:
-        """Wait until the process has failed."""
+        """Wait until the process exits."""
         if self._process is not None:
             self._process.wait()
 
     def end(self, at_once: bool = False) -> None:
-        """Let open pages show the end of the run, and wait until page.html is written.
+        """Show the end of the run, and wait until page.html is written.
 
-        Args:
-            at_once: Do not wait for a browser that has just been opened.
+        With `at_once`, do not wait for a browser that is still starting.
         """
         self._listener.close()
         self._is_over, self._is_hurried = True, at_once
@@ -141,13 +126,13 @@ class Dashboard:
             self._process.end(_END_S)
 
     def hurry(self) -> None:
-        """Wait no longer in `end`, which another thread has called."""
+        """Cut short a call of `end` in another thread."""
         if self._process is not None and self._is_over:
             self._process.kill(signal.SIGTERM)
 
     @contextmanager
     def served(self, run: Path | None, root: Path | None = None) -> Iterator[None]:
-        """Serve the page while the block runs. The arguments are those of `start`."""
+        """Serve the dashboard while the block runs."""
         self.start(run, root)
         try:
             yield
@@ -160,23 +145,19 @@ def _send(link: socket.socket, message: dict[str, Any]) -> None:
 
 
 class RunLink:
-    """The connection to the run, in the process of the page.
-
-    Args:
-        connection: To the process of the run.
-    """
+    """The dashboard's end of the connection to the run."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self._lines = connection, connection.makefile("rb")
-        self.settings = PageSettings(**json.loads(self._lines.readline()))
+        self.settings = Settings(**json.loads(self._lines.readline()))
         self.is_over = threading.Event()
-        self.is_hurried = True  # whether not to wait for a browser after the run
+        self.is_hurried = True  # True: exit without waiting for a browser
         self._state: dict[str, Any] = {"is_healthy": True, "status": None}
         self._answers, self._asked_s = 0, -math.inf
         self._answered = threading.Condition()
 
     def follow(self) -> None:
-        """Take answers until the run is over."""
+        """Receive status updates until the run is over."""
         with suppress(ConnectionError):
             for line in self._lines:
                 with self._answered:
@@ -191,34 +172,44 @@ class RunLink:
         self.is_over.set()
 
     def is_healthy(self) -> bool:
-        """Whether devices can connect."""
+        """Return True if devices can connect."""
         return bool(self._ask()["is_healthy"])
 
     def status(self) -> dict[str, Any] | None:
-        """The status of the run in progress; None if it must be read from the files."""
+        """The status of the live run; None if it must be read from the files."""
         status: dict[str, Any] | None = self._ask()["status"]
         return status
 
     def _ask(self) -> dict[str, Any]:
         with self._answered:
             now = time.monotonic()
-            # Not at every request: the run must not answer thousands a second.
+            # Rate-limited, so that a flood of requests cannot slow down the run.
             if now >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
                 before, self._asked_s = self._answers, now
-                with suppress(OSError):  # the run is over at this moment
+                with suppress(OSError):  # the run has just ended
                     self._socket.sendall(b"\n")
                     self._answered.wait_for(lambda: self._answers != before, _ANSWER_S)
             return self._state
 
 
 def listening(address: str) -> socket.socket:
-    """A socket that listens on HOST:PORT; raises ConfigError if that is impossible."""
+    """Open a listening socket on HOST:PORT."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, int(port)), family=family, backlog=_WAITING_CONNECTIONS)
+        return socket.create_server((host, int(port)), family=family, backlog=128)
     except OSError as error:
-        raise ConfigError(
-            f"--page {address}: the port is in use, or the address is not this machine's"
-        ) from error
+        raise cannot_listen("--page", address) from error
+
+
+def is_address(host: str) -> bool:
+    """Return True if a Host header is localhost or an IP address, with or without a port."""
+    name = host if host.endswith("]") else host.rpartition(":")[0] or host
+    if name.lower() == "localhost":
+        return True
+    try:
+        ip_address(name.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        return False
+    return True

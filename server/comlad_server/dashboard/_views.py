@@ -1,7 +1,4 @@
-"""The views of runs as JSON, for all who look at them.
-
-A run is read when somebody looks at it, and at most once a second. Nothing is read otherwise.
-"""
+"""JSON views of runs, shared by all browsers. Files are read on demand, at most once a second."""
 
 import json
 import math
@@ -17,16 +14,15 @@ from comlad.errors import ConfigError
 from comlad.runs import read_summary
 from comlad_server.dashboard._contents import RunContents, find_runs
 
-# The shortest time between two looks at the files of a run, or at all directories.
+# The minimum interval between two reads of a run's files, or two scans for runs.
 _INTERVAL_S = 1.0
-# After a look there is a pause of so many times its duration.
+# Each read is followed by a pause of this many times its duration.
 _PAUSE = 5
-# out/reproduction/fig4/runs/KEY, for instance, is so far below out.
+# Deep enough to find out/reproduction/fig4/runs/KEY below out.
 _MAX_DEPTH = 4
-# The number of runs whose views are kept in memory.
-_MAX_VIEWS = 16
+_MAX_CACHED_VIEWS = 16
 
-# Returns the status of a run, as `comlad watch --json` prints it; None: it is read from the files.
+# Returns the status as `comlad watch --json` prints it, or None to read it from the files.
 Status = Callable[[], Mapping[str, Any] | None]
 
 _Entry = dict[str, Any]
@@ -34,7 +30,7 @@ _Times = tuple[int, ...]
 
 
 class Update(NamedTuple):
-    """A view as JSON: the `number`-th that differs from the one before."""
+    """A view as JSON; `number` increases with every change."""
 
     number: int
     text: bytes
@@ -42,20 +38,13 @@ class Update(NamedTuple):
 
 
 class Views:
-    """The runs below a directory.
-
-    Args:
-        root: The directory.
-        run: The run in progress, if any.
-        status: Its status.
-        is_over: Set when the next update of every view is its last.
-    """
+    """The runs below `root`. `run` is the live run, if any; `is_over` is set when it ends."""
 
     def __init__(
         self, root: Path, run: Path | None, status: Status, is_over: threading.Event
     ) -> None:
         self._root, self._run, self._status = root.resolve(), run and run.resolve(), status
-        # A run may be anywhere, such as in /tmp: then only those beside it are found.
+        # A live run may be in a large directory such as /tmp, so only its siblings are listed.
         self._depth = _MAX_DEPTH if run is None else 1
         self._is_over = is_over
         self._lock = threading.Lock()
@@ -66,7 +55,7 @@ class Views:
         self._views: OrderedDict[Path, View] = OrderedDict()
 
     def list(self) -> bytes:
-        """All runs as JSON, the newest first."""
+        """All runs as JSON, newest first."""
         with self._lock:
             self._look()
             return self._list
@@ -79,10 +68,10 @@ class Views:
             return self._view(id) if id in self._runs else None
 
     def _look(self) -> None:
-        """Find all runs, unless that was done just now."""
+        """Scan for runs, unless the last scan is recent."""
         if (started_s := time.monotonic()) < self._next_look_s:
             return
-        # Links that lead out of the root are left out.
+        # Ignore symbolic links that point outside the root.
         found = [path.resolve() for path in find_runs(self._root, self._depth)]
         self._runs = {
             path.name if path == self._root else str(path.relative_to(self._root)): path
@@ -94,7 +83,7 @@ class Views:
             with suppress(OSError, ValueError, KeyError, ConfigError):  # it is being written
                 times = _changed(directory)
                 known, entry = self._entries.get(directory, (None, {}))
-                # A run that is killed changes no file.
+                # The files of a killed run do not change, so always reread unfinished runs.
                 if times != known or entry["state"] in ("waiting", "training"):
                     entry = _summary_entry(directory) or self._view(id).entry()
                 entries[directory] = times, {"id": id, **entry}
@@ -109,20 +98,13 @@ class Views:
             status: Status = self._status if directory == self._run else lambda: None
             view = self._views[directory] = View(id, directory, status, self._is_over)
         self._views.move_to_end(directory)
-        if len(self._views) > _MAX_VIEWS:
+        if len(self._views) > _MAX_CACHED_VIEWS:
             self._views.popitem(last=False)
         return view
 
 
 class View:
-    """The view of a run.
-
-    Args:
-        id: Of the run.
-        directory: The run's.
-        status: Of the run.
-        is_over: Set when the next update is the last.
-    """
+    """The cached view of one run."""
 
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
         self._id, self._status, self._is_over = id, status, is_over
@@ -133,12 +115,7 @@ class View:
         self._update = Update(0, b"", is_last=False)
 
     def next(self, seen: int = 0, patience_s: float = 0.0) -> Update:
-        """The newest update; waits until it is another than the one seen.
-
-        Args:
-            seen: The number of an update; 0: none.
-            patience_s: The longest time to wait.
-        """
+        """Return the newest update, waiting up to `patience_s` for one newer than `seen`."""
         end = time.monotonic() + patience_s
         while True:
             with self._lock:
@@ -150,7 +127,7 @@ class View:
             self._is_over.wait(max(min(end, next_look_s) - now, 0.0))
 
     def entry(self) -> "_Entry":
-        """The run in the list of all runs, without its id."""
+        """The run's entry in the list of runs, without its id."""
         with self._lock:
             self._look()
             status = self._view["status"]
@@ -158,7 +135,7 @@ class View:
         return entry | {"closed": status["closed_rounds"]}
 
     def _look(self) -> None:
-        """Read what is new, unless that was done just now."""
+        """Read new rounds, unless the last read is recent."""
         started_s, is_last = time.monotonic(), self._is_over.is_set()
         if started_s < self._next_look_s and is_last == self._update.is_last:
             return
@@ -169,19 +146,19 @@ class View:
 
 
 def _next_s(started_s: float) -> float:
-    """When to look again: most of the time is for the run, also if there is much to read."""
+    """The time of the next read, chosen to leave most of the CPU to the run."""
     now = time.monotonic()
     return now + max(_INTERVAL_S, _PAUSE * (now - started_s))
 
 
 def _changed(directory: Path) -> _Times:
-    """Greater if the run is newer or has changed."""
+    """The modification times of the run's files."""
     files = (directory / "rounds.jsonl", directory / "summary.json")
     return tuple([file.stat().st_mtime_ns if file.exists() else 0 for file in files])
 
 
 def _summary_entry(directory: Path) -> _Entry | None:
-    """The same as `View.entry`, but without reading all rounds; None if the run is not over."""
+    """Like `View.entry`, but from the summary alone; None if the run has not ended."""
     if (summary := read_summary(directory)) is None:
         return None
     return {

@@ -1,4 +1,4 @@
-"""Show a run to its operators: log, live status, health, metrics and tables of the devices."""
+"""Monitoring of a run: log, live status, health checks, metrics and device tables."""
 
 from comlad_server.operations._operations import Operations
 

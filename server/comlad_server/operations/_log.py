@@ -1,8 +1,7 @@
-"""The log of a run: a line for each event, with the fields of the event in --log-format json."""
+"""Log the events of a run; with --log-format json each line also contains the event's fields."""
 
 import logging
 import math
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -10,75 +9,59 @@ from datetime import UTC, datetime
 
 from comlad.config import EXPIRY_WARNING_S
 from comlad.runs import RoundRecord, RunStatus, device_table, printable
-from comlad_server._events import Event, format_ids
+from comlad_server._events import Event, format_devices, format_ids
 
 logger = logging.getLogger("comlad_server")
 
-# The shortest time between two lines about rejected connections.
+# The minimum interval between two lines about rejected connections.
 _STRANGERS_S = 1.0
-# A device that lags behind has a stray reply in every round: so many lines on it within this time.
+# A straggler sends a stray reply in every round, so limit the lines per device and period.
 _STRAY_LINES, _STRAY_S = 3, 60.0
-# The shortest time between two lines about the same certificate.
+# The minimum interval between two lines about the same certificate.
 _EXPIRY_S = 86400.0
 
-# Level and text of events that have one line each.
-_LINES: dict[str, tuple[int, str]] = {
-    "listening": (logging.INFO, "listening on {address}"),
-    "metrics": (logging.INFO, "metrics on http://{address}/metrics"),
-    "page": (logging.INFO, "page on {url}"),
-    "resumed": (logging.INFO, "continuing with round {round}, from {file}"),
-    "waiting": (logging.WARNING, "waiting for devices {devices}"),
-    "started": (logging.INFO, "starting with round {round}"),
-    "arithmetic_match": (logging.INFO, "devices {devices} compute the same bits as the server"),
-    "arithmetic_mismatch": (
-        logging.WARNING,
-        "devices {devices} compute other last bits: {build}; {effect}",
-    ),
-    "ready": (logging.INFO, "devices {devices} are ready"),
-    "not_ready": (
-        logging.WARNING,
-        "devices {devices} at {peer} disconnected before they were ready; their log says why",
-    ),
-    "gone": (logging.WARNING, "devices {devices} disconnected"),
-    "replaced": (logging.WARNING, "devices {devices} connected again: closed the older connection"),
-    "recovered": (logging.INFO, "sent device {device} its estimator state, which it had lost"),
-    "lost_state": (
-        logging.WARNING,
-        "device {device} lost its estimator state, which the server cannot fully restore: "
-        "the model will differ from that of a run without this",
-    ),
-    "late": (logging.WARNING, "round {round}: no reply in time from devices {devices}"),
-    "rejected": (logging.WARNING, "rejected reply of device {device}: {reason}"),
-    "cut_off": (logging.WARNING, "cut off devices {devices}: {reason}"),
-    "revoked": (logging.WARNING, "closed the connection of devices {devices}: {reason}"),
-    "caught": (logging.WARNING, "{reason}"),
-    "repeated": (logging.WARNING, "{reason}; the round stays open"),
-    "checkpoint": (logging.INFO, "checkpoint after {round} rounds, written in {seconds:.3f} s"),
-    "no_checkpoint": (logging.ERROR, "no checkpoint after {round} rounds: {reason}"),
-    "warning": (logging.WARNING, "{reason}"),
-    "stopping": (logging.WARNING, "stopping: {reason}"),
-    "stopped": (logging.WARNING, "ended before the last round: {reason}"),
-    "already_finished": (
-        logging.WARNING,
-        "the run in {directory} has already finished; keeping its results",
-    ),
-    "finished": (logging.INFO, "finished; results in {directory}"),
-    "staying": (
-        logging.WARNING,
-        "waiting up to {seconds:g} s (--stay) to tell devices {devices} that the run is over",
-    ),
-    "told": (logging.INFO, "told devices {devices} that the run is over"),
+# The events that map to a single line, by log level.
+_INFO = {
+    "listening": "listening on {address}",
+    "metrics": "metrics on http://{address}/metrics",
+    "page": "dashboard on {url}",
+    "resumed": "resuming at round {round} from {file}",
+    "started": "starting at round {round}",
+    "arithmetic_match": "{devices}: floating-point results match the server's",
+    "ready": "{devices} ready",
+    "recovered": "restored the lost estimator state of device {device}",
+    "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
+    "finished": "finished; results in {directory}",
+    "told": "told {devices} that the run is over",
 }
+_WARNINGS = {
+    "waiting": "waiting for {devices}",
+    "arithmetic_mismatch": "{devices}: floating-point results differ from the server's ({build}); "
+    "{effect}",
+    "not_ready": "{devices} at {peer} disconnected during setup; see the device log for the reason",
+    "gone": "{devices} disconnected",
+    "replaced": "{devices} reconnected; closed the old connection",
+    "lost_state": "device {device} lost its estimator state, which the server cannot fully "
+    "restore; the model will differ from that of an uninterrupted run",
+    "late": "round {round}: {devices} missed the deadline",
+    "rejected": "rejected reply of device {device}: {reason}",
+    "cut_off": "cut off {devices}: {reason}",
+    "revoked": "closed the connection of {devices}: {reason}",
+    "caught": "{reason}",
+    "repeated": "{reason}; the round stays open",
+    "warning": "{reason}",
+    "stopping": "stopping: {reason}",
+    "stopped": "the run ended early: {reason}",
+    "already_finished": "the run in {directory} has already finished; keeping its results",
+    "staying": "waiting up to {seconds:g} s (--stay) to tell {devices} that the run is over",
+}
+_ERRORS = {"no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"}
+_LEVELS = {logging.INFO: _INFO, logging.WARNING: _WARNINGS, logging.ERROR: _ERRORS}
+_LINES = {kind: (level, text) for level, texts in _LEVELS.items() for kind, text in texts.items()}
 
 
 class EventLog:
-    """Writes events to the log; many faults in a short time get one line with their number.
-
-    Args:
-        devices: N.
-        clock: Returns seconds.
-        date: Returns the Unix time.
-    """
+    """Logs events, and summarises bursts of faults. `clock` is monotonic; `date` is Unix time."""
 
     def __init__(
         self,
@@ -91,7 +74,7 @@ class EventLog:
         # Stray replies by device, in the last round with any.
         self._round = -1
         self._stray: Counter[int] = Counter()
-        self._stray_lines: Counter[tuple[int, str]] = Counter()  # by device and kind of reason
+        self._stray_lines: Counter[int] = Counter()  # by device
         self._stray_since_s = -math.inf
         self._strangers, self._stranger_logged_s = 0, -math.inf  # since the last line about one
         self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
@@ -116,7 +99,7 @@ class EventLog:
                 if logger.isEnabledFor(level):
                     shown = event
                     if "devices" in event:
-                        shown = event | {"devices": format_ids(event["devices"])}
+                        shown = event | {"devices": format_devices(event["devices"])}
                     logger.log(level, "%s", text.format_map(shown), extra=event)
 
     def _log_round(self, record: RoundRecord) -> None:
@@ -153,11 +136,10 @@ class EventLog:
             return
         if (now := self._clock()) - self._stray_since_s >= _STRAY_S:
             self._stray_lines, self._stray_since_s = Counter(), now
-        kind = device, re.sub(r"\d+", "", event["reason"])
-        self._stray_lines[kind] += 1
-        if (lines := self._stray_lines[kind]) <= _STRAY_LINES:
+        self._stray_lines[device] += 1
+        if (lines := self._stray_lines[device]) <= _STRAY_LINES:
             self._stray[device] = 1
-            last = "; no more such lines in this minute" * (lines == _STRAY_LINES)
+            last = "; suppressing further lines for up to a minute" * (lines == _STRAY_LINES)
             logger.warning(
                 "stray reply of device %d: %s%s", device, event["reason"], last, extra=event
             )
@@ -175,13 +157,13 @@ class EventLog:
     def _log_stranger(self, event: Event) -> None:
         self._strangers += 1
         if (now := self._clock()) - self._stranger_logged_s >= _STRANGERS_S:
-            times = f" ({self._strangers} since the last such line)" * (self._strangers > 1)
+            times = f" ({self._strangers} since the last report)" * (self._strangers > 1)
             fields = event | {"times": self._strangers}
             logger.warning("rejected connection: %s%s", event["reason"], times, extra=fields)
             self._strangers, self._stranger_logged_s = 0, now
 
     def _log_expiring(self, expires: Mapping[str, float]) -> None:
-        """Log once a day which certificates expire soon or have expired, a line for each date."""
+        """Warn once a day about certificates that expire soon, with one line per expiry date."""
         now = self._date()
         by_date: dict[str, dict[str, float]] = {}
         for name, end in expires.items():
@@ -189,14 +171,14 @@ class EventLog:
             if end - now < EXPIRY_WARNING_S and now - last >= _EXPIRY_S:
                 self._expiry_logged[name] = now
                 by_date.setdefault(f"{datetime.fromtimestamp(end, UTC):%Y-%m-%d}", {})[name] = end
-        text = "certificates expire on %s: %s; comlad keys --renew makes new ones"
+        text = "certificates expire on %s: %s; renew them with comlad keys --renew"
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
             logger.warning(text, date, format_ids(list(certificates)), extra=fields)
 
 
 def log_table(status: RunStatus) -> None:
-    """Write the table of the devices to the log, whatever --log-level is."""
+    """Log the device table, regardless of --log-level."""
     parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
     if status.loss is not None:
         parts.append(f"loss {status.loss:.4g}")

@@ -1,4 +1,4 @@
-"""Everything that shows a run to its operators. None of it changes the run."""
+"""Connect the events of a run to its monitoring services, none of which affects the run."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -20,14 +20,7 @@ from comlad_server.operations._tracker import StatusTracker
 
 
 class Operations:
-    """The log, live status, health, metrics and tables of a run; `observe` takes its events.
-
-    Args:
-        experiment: The experiment.
-        observer: Another observer of the events.
-        peers: Admits watchers.
-        resumed: The checkpoint from which the run continues.
-    """
+    """The monitoring services of a run; `observe` passes an event to them and to `observer`."""
 
     def __init__(
         self, experiment: Experiment, observer: Observer, peers: Peers, resumed: Checkpoint | None
@@ -37,7 +30,7 @@ class Operations:
         self._health = HealthService()
         log = EventLog(experiment.devices.count)
         self._is_healthy = False  # whether devices can connect
-        self._page: Dashboard | None = None
+        self._dashboard: Dashboard | None = None
         self._tables: asyncio.Task[None] | None = None
         self.observe = fan_out([self._tracker.observe, log.observe, observer, self._set_health])
 
@@ -56,17 +49,9 @@ class Operations:
     async def offered_by(
         self, server: grpc.aio.Server, metrics: str | None, table_s: float | None
     ) -> AsyncIterator[str | None]:
-        """Offer all services while the block runs, and tell watchers how the run ended.
+        """Offer the services while the block runs; yields the address of the metrics, if any.
 
-        Returns the address of the metrics with its port.
-
-        Args:
-            server: Not started yet, and not stopped before the block ends.
-            metrics: HOST:PORT for Prometheus; None: no metrics.
-            table_s: Seconds between two tables in the log; None: no tables.
-
-        Raises:
-            ConfigError: The address of the metrics cannot be listened on.
+        The gRPC server must start inside the block and stop after it.
         """
         async with AsyncExitStack() as stack:
             if metrics is not None:
@@ -81,31 +66,26 @@ class Operations:
             yield metrics
 
     @asynccontextmanager
-    async def shown_on(self, page: Dashboard | None, directory: Path) -> AsyncIterator[None]:
-        """Serve a page, if there is one, while the block runs, and let it show how the run ended.
-
-        Args:
-            page: Not started yet.
-            directory: The run's.
-        """
-        if page is None:
+    async def shown_on(self, dashboard: Dashboard | None, directory: Path) -> AsyncIterator[None]:
+        """Serve the dashboard, if any, while the block runs."""
+        if dashboard is None:
             yield
             return
-        self._page = page
-        page.start(
+        self._dashboard = dashboard
+        dashboard.start(
             directory,
             status=lambda: self._tracker.status().to_json(),
             is_healthy=lambda: self._is_healthy,
         )
-        self.observe({"event": "page", "url": page.url})
+        self.observe({"event": "page", "url": dashboard.url})
         try:
             yield
         finally:
             is_stopped = self._tracker.status().state is RunState.STOPPED
-            await asyncio.to_thread(page.end, at_once=is_stopped)
+            await asyncio.to_thread(dashboard.end, at_once=is_stopped)
 
     async def end(self) -> None:
-        """Tell watchers how the run ended, and log no more tables. Metrics are still served."""
+        """Tell watchers how the run ended, and stop logging tables; metrics remain available."""
         if self._tables is not None:
             self._tables.cancel()
             self._tables = None
@@ -124,5 +104,5 @@ class Operations:
             case "stopping" | "stopped" | "finished":
                 self._is_healthy = False
                 self._health.end()
-                if event["event"] == "stopping" and self._page is not None:
-                    self._page.hurry()
+                if event["event"] == "stopping" and self._dashboard is not None:
+                    self._dashboard.hurry()

@@ -1,4 +1,4 @@
-"""Metrics of a run for Prometheus, over HTTP; made from its status when they are asked for."""
+"""Prometheus metrics, computed from the run's status at each scrape."""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -10,35 +10,34 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from comlad.config import check_address
-from comlad.errors import ConfigError
 from comlad.runs import RunStatus
+from comlad_server._transport import cannot_listen
 from comlad_server.operations._tracker import StatusTracker
 
-# Connections that may wait to be accepted; further ones try again after a second, then two, then
-# four. The standard library's 5 are too few when many ask at once.
+# The standard library's backlog of 5 is too small for many concurrent scrapes.
 _WAITING_CONNECTIONS = 128
 
 _CLAIMS = {
-    "samples": "Samples on which a device trains, as it says.",
-    "loss": "Loss of the last model that a device evaluated on samples of its own, as it says.",
-    "accuracy": "Accuracy on samples of a device's own, as it says.",
+    "samples": "Number of training samples, as reported by the device.",
+    "loss": "Latest loss on the device's held-out data, as reported by the device.",
+    "accuracy": "Latest accuracy on the device's held-out data, as reported by the device.",
 }
 
 
 class MetricsCollector(Collector):
-    """Makes metrics from the status of a run."""
+    """Converts the run's status into metrics."""
 
     def __init__(self, tracker: StatusTracker) -> None:
         self._tracker = tracker
 
     def collect(self) -> Iterator[Metric]:
-        """All metrics as they are now."""
+        """Yield the current metrics."""
         status = self._tracker.status()
         yield from _run_metrics(status)
         yield from _device_metrics(status)
 
     def describe(self) -> tuple[()]:
-        """Nothing, so that registration does not collect."""
+        """Describe no metrics, so that registration does not trigger a collection."""
         return ()
 
 
@@ -46,16 +45,7 @@ class MetricsCollector(Collector):
 def serve_metrics(
     address: str, tracker: StatusTracker, is_healthy: Callable[[], bool]
 ) -> Iterator[str]:
-    """Serve metrics, and /health, while the block runs; yields the address with its port.
-
-    Args:
-        address: HOST:PORT; port 0: any free port.
-        tracker: Has the status of the run.
-        is_healthy: Whether devices can connect.
-
-    Raises:
-        ConfigError: The address cannot be listened on.
-    """
+    """Serve /metrics and /health while the block runs; yields the address with the actual port."""
     check_address("--metrics", address)
     host, _, port = address.rpartition(":")
     registry = CollectorRegistry()
@@ -63,9 +53,7 @@ def serve_metrics(
     try:
         server, thread = start_http_server(int(port), host.strip("[]"), registry)
     except OSError as error:
-        raise ConfigError(
-            f"--metrics {address}: the port is in use, or the address is not this machine's"
-        ) from error
+        raise cannot_listen("--metrics", address) from error
     server.set_app(_with_health(cast(WSGIApplication, server.get_app()), is_healthy))
     server.socket.listen(_WAITING_CONNECTIONS)
     try:
@@ -117,7 +105,7 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
         faults.add_metric([kind], count)
     yield faults
     if status.audited:
-        text = "Replies that were computed again."
+        text = "Updates recomputed by audits."
         yield CounterMetricFamily("comlad_audits", text, value=status.audited)
     text = "When a certificate expires, as Unix time."
     name = "comlad_certificate_expiration_timestamp_seconds"

@@ -19,9 +19,9 @@ from comlad_server._tls import watcher_identity
 from comlad_server.operations._tracker import StatusTracker
 
 _MAX_WATCHERS = 16
-# The shortest time between two messages to a watcher.
+# The minimum interval between two messages to a watcher.
 _INTERVAL_S = 0.5
-# How long watchers may take to read the last message.
+# Time that watchers get to read the last message.
 _FINISH_S = 1.0
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -35,12 +35,8 @@ _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 class WatchService:
     """WatchService of proto/comlad/v1/watch.proto.
 
-    A status is serialised once for all watchers. A watcher gets the next one when it has read the
-    last, so that a slow one delays nobody and needs the memory of one message.
-
-    Args:
-        tracker: Has the status.
-        peers: Admits calls.
+    A status is serialised once for all watchers. A watcher gets the next status only after
+    reading the previous one, so a slow watcher delays nobody and holds at most one message.
     """
 
     def __init__(self, tracker: StatusTracker, peers: Peers) -> None:
@@ -48,16 +44,16 @@ class WatchService:
         self._peers = peers
         self._watchers: set[asyncio.Task[Any]] = set()
         self._run_is_over = asyncio.Event()
-        self._encoded = -1, b""  # a status, and the number of changes before it
+        self._encoded = -1, b""  # the change count, and the status at that count
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Register the service. Responses are bytes already."""
+        """Register the service. Responses are already serialised."""
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Watch": grpc.unary_stream_rpc_method_handler(self.watch)
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_WATCH, methods),))
-        # gRPC accepts the calls of a queue one by one. From 1.84 on registered methods have their
-        # own queues: `comlad watch --once`, a health check, does not wait for devices' calls.
+        # Since gRPC 1.84 a registered method has its own queue, so watchers do not wait behind the
+        # calls of devices.
         server.add_registered_method_handlers(_WATCH, methods)
 
     async def watch(self, _: bytes, context: _Context) -> None:
@@ -69,7 +65,7 @@ class WatchService:
             await abort(context, error)
 
     async def end(self) -> None:
-        """Send the status after the run to all watchers, and end their streams."""
+        """Send the final status to all watchers, and end their streams."""
         self._run_is_over.set()
         if self._watchers:
             _, unfinished = await asyncio.wait(self._watchers, timeout=_FINISH_S)
@@ -77,9 +73,9 @@ class WatchService:
                 task.cancel()
 
     async def _serve(self, context: _Context) -> None:
-        if (count := len(self._watchers)) >= _MAX_WATCHERS:
-            reason = f"{count} watchers are connected: must be at most {_MAX_WATCHERS}"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
+        if len(self._watchers) >= _MAX_WATCHERS:
+            reason = f"too many watchers: the limit is {_MAX_WATCHERS}"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
         task = asyncio.current_task()
         assert task is not None  # gRPC runs each call in one
         self._watchers.add(task)
@@ -111,9 +107,8 @@ class WatchService:
 class HealthService(health_pb2_grpc.HealthServicer):
     """The standard health service (grpc.health.v1), with reflection of all services.
 
-    The server as a whole ("") and its services are SERVING while devices can connect, and
-    NOT_SERVING when the run is over or about to stop. Then the streams of Watch end, unlike with
-    grpcio's own servicer: a server waits for open streams before it stops.
+    The status is SERVING while devices can connect. Unlike grpcio's servicer, this one ends its
+    Watch streams when the run is over, because open streams would delay the shutdown.
     """
 
     def __init__(self) -> None:
@@ -132,9 +127,9 @@ class HealthService(health_pb2_grpc.HealthServicer):
     async def Check(
         self, request: HealthCheckRequest, context: _HealthContext
     ) -> HealthCheckResponse:
-        """The status of a service; NOT_FOUND if there is none of this name."""
+        """The status of a service; NOT_FOUND for an unknown name."""
         if not _is_served(request.service):
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"no service {request.service!r} here")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
         if self._run_is_over.is_set():
             return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
         return HealthCheckResponse(status=HealthCheckResponse.SERVING)

@@ -1,8 +1,4 @@
-"""Keeps the status of a run up to date from its events.
-
-An event only changes some numbers. The status is made when it is asked for, which other threads may
-do. The size of the state depends on the number of devices, not of rounds.
-"""
+"""Track the status of a run from its events, in memory that does not grow with the rounds."""
 
 import threading
 import time
@@ -12,21 +8,15 @@ from urllib.parse import unquote
 
 from comlad.experiment import Experiment
 from comlad.runs import DeviceStatus, RunState, RunStatus, Totals, printable
-from comlad_server._events import Event, format_ids
+from comlad_server._events import Event, format_devices
 from comlad_server.checkpoints import Checkpoint
 
-# The speed is measured over about so many seconds.
+# The approximate window over which the speed is measured.
 _SPEED_WINDOW_S = 10
 
 
 class StatusTracker:
-    """The status of one run: the totals of all its rounds, and what only a running server knows.
-
-    Args:
-        experiment: The experiment.
-        resumed: The checkpoint from which the run continues.
-        clock: Returns seconds.
-    """
+    """The totals of all rounds and the state of the connections; safe to read from any thread."""
 
     def __init__(
         self,
@@ -34,7 +24,7 @@ class StatusTracker:
         resumed: Checkpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.changes = 0  # events so far: the status is the same while this is
+        self.changes = 0  # the number of events; the status changes only when this does
         self._clock = clock
         self._lock = threading.Lock()
         self._name, self._rounds = experiment.name, experiment.rounds
@@ -53,7 +43,7 @@ class StatusTracker:
         self._connected: set[int] = set()
         self._late: set[int] = set()
         self._peers: dict[int, str] = {}
-        self._reasons: dict[int, str] = {}  # also those that are in no record yet
+        self._reasons: dict[int, str] = {}  # including those not yet recorded
 
     def observe(self, event: Event) -> None:
         """Update the status."""
@@ -63,7 +53,7 @@ class StatusTracker:
             self.changes += 1
 
     def status(self) -> RunStatus:
-        """The status as it is now."""
+        """Return the current status."""
         with self._lock:
             status = RunStatus.of(self._totals, self._name, self._rounds, self._state, self._reason)
             return status._replace(
@@ -93,7 +83,7 @@ class StatusTracker:
                 self._checkpoint = event["round"]
             case "waiting":
                 self._state = RunState.WAITING
-                self._reason = f"waits for devices {format_ids(event['devices'])}"
+                self._reason = f"waiting for {format_devices(event['devices'])}"
             case "stopped":
                 self._state = RunState.STOPPED if event["resumable"] else RunState.FAILED
                 self._reason, self._ended_s = event["reason"], self._clock()

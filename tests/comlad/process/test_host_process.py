@@ -15,9 +15,10 @@ import gc, logging, os, random, resource, signal, sys
 import numpy as np
 import comlad
 
-NUMPY = {"rounds": 2, "devices": {"count": 3}, "problem": {"kind": "quadratic"}}
+NUMPY = {"rounds": 2, "devices": {"count": 3}, "step": {"learning_rate": 0.01}}
+NUMPY["problem"] = {"kind": "quadratic"}
 TORCH = NUMPY | {"problem": {"kind": "torch", "model": "./net.py:net", "data": "digits"}}
-STUDY = {"name": "s", "seeds": 1, "experiment": NUMPY, "axes": {"rounds": [1]}}
+STUDY = {"name": "s", "seeds": 1, "experiment": NUMPY, "axes": {"step.learning_rate": [0.1]}}
 VECTORS = np.random.default_rng(0).random((10, 500_000), np.float32)
 
 

@@ -1,7 +1,6 @@
-"""The page over TLS: who needs a token, and who does not."""
+"""The dashboard over TLS: who needs a token, and who does not."""
 
 import ssl
-import threading
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPSConnection
@@ -14,7 +13,7 @@ from cluster import PATIENCE_S
 from comlad_deploy.keys import make_keys, revoke_keys
 from comlad_server.dashboard import Dashboard
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import listening
 from comlad_server.dashboard._views import Views
 
@@ -27,15 +26,10 @@ def keys(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def port(keys: Path) -> Iterator[int]:
-    """The port of a page with the server's keys."""
-    site = Site("the page", cast(Views, None))
+    """The port of a dashboard with the server's keys."""
     listener, tls = listening("127.0.0.1:0"), TlsKeys(keys / "server")
-    with PageServer(listener, Access("secret", "c"), tls, lambda: site, lambda: True) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
-        thread.start()
+    with DashboardServer("text", cast(Views, None), Access("secret", "c"), tls).serving(listener):
         yield listener.getsockname()[1]
-        server.shutdown()
-        thread.join()
 
 
 def status_for(port: int, keys: Path, holder: str | None, path: str = "/") -> int:

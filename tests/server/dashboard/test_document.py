@@ -1,6 +1,7 @@
-"""The page in a real browser: it shows what the files of the runs say."""
+"""The dashboard in a real browser: it shows what the files of the runs say."""
 
 import fcntl
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,8 +14,8 @@ from run_files import RunFiles
 
 from comlad_server.dashboard import write_page
 from comlad_server.dashboard._access import Access
-from comlad_server.dashboard._document import live_document
-from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._document import render
+from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._views import Views
 
 pytestmark = needs_chromium
@@ -48,18 +49,12 @@ def run(tmp_path: Path) -> RunFiles:
 def served(root: Path, port: int = 0) -> Iterator[str]:
     """The URL of a page with all runs below a directory; port 0: a free one."""
     is_over = threading.Event()
-    site = Site(live_document(), Views(root, None, lambda: None, is_over))
-    listener = create_server(("127.0.0.1", port))
-    server = PageServer(listener, Access("", "comlad"), None, lambda: site, lambda: True)
-    with server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
-        thread.start()
+    views, listener = Views(root, None, lambda: None, is_over), create_server(("127.0.0.1", port))
+    with DashboardServer(render(None), views, Access("", "comlad")).serving(listener):
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
         finally:
             is_over.set()
-            server.shutdown()
-            thread.join()
 
 
 def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
@@ -74,14 +69,13 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
 
-def test_names_devices_that_compute_other_last_bits(run: RunFiles, browser: Browser) -> None:
+def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -> None:
     run.add({"unlike": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
 
     browser.open(write_page(run.directory).as_uri())
 
-    assert browser.texts("#unlike") == [
-        "Devices 0, 2 compute other last bits: MKL. Device 1 computes other last bits: <b>ARM."
-    ]
+    (text,) = browser.texts("#unlike")
+    assert re.search(r"Devices 0, 2\b.*MKL.*Device 1\b.*<b>ARM", text)
 
 
 def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) -> None:
@@ -92,7 +86,7 @@ def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) 
     browser.open(write_page(run.directory).as_uri())
 
     assert browser.texts("#audits") == [
-        "1 audit, 1 device out.\nDevice 1 was caught in round 3: its reply is all zeros."
+        "1 audit, 1 device excluded.\nDevice 1 was caught in round 3: its reply is all zeros."
     ]
 
 
@@ -103,7 +97,7 @@ def test_shows_the_promise_of_privacy(run: RunFiles, browser: Browser, mode: str
     browser.open(write_page(run.directory).as_uri())
 
     (text,) = browser.texts("#privacy")
-    assert "ε = 8, δ = 0.00001 for each record in 4 rounds" in text
+    assert re.search("ε = 8, δ = 0.00001 .* 4 rounds", text)
     assert ("protects nobody" in text) == (mode == "simulated")
 
 
@@ -131,7 +125,7 @@ def test_shows_a_run_before_its_first_round(tmp_path: Path, browser: Browser) ->
 
     assert browser.texts("#closed, #byzantine-note") == [
         "round 0 of 100",
-        "Others are drawn in every round.",
+        "The Byzantine devices are redrawn every round.",
     ]
     assert browser.texts("figure:not([hidden])") == []
 
@@ -153,7 +147,7 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
 
     browser.open(write_page(run.directory).as_uri())
 
-    assert "1.4 kB that they received together" in browser.texts("#table-note")[0]
+    assert "1.4 kB received" in browser.texts("#table-note")[0]
 
 
 def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> None:
@@ -219,7 +213,7 @@ def test_follows_a_run_and_stays_after_the_server(run: RunFiles, browser: Browse
         run.finish()
         browser.wait("find('state').textContent.includes('Finished')")
 
-    browser.wait("find('notice').textContent.includes('The server has ended')")
+    browser.wait("find('notice').textContent.includes('The server has exited')")
     assert before == ["round 3 of 4"]
     assert browser.texts("#closed") == ["round 4 of 4"]
     assert browser.texts("output")[0] == "0.0625"

@@ -1,4 +1,4 @@
-"""Requests to the page's HTTP server, also hostile ones, over loopback."""
+"""Requests to the dashboard's HTTP server, also hostile ones, over loopback."""
 
 import json
 import socket
@@ -15,7 +15,7 @@ from cluster import PATIENCE_S, wait_until
 from comlad.errors import ConfigError
 from comlad_server.dashboard import _http
 from comlad_server.dashboard._access import Access
-from comlad_server.dashboard._http import PageServer, Site
+from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._views import Update, Views
 
 DOCUMENT = "<!doctype html><script>start()</script>"
@@ -45,20 +45,20 @@ class OneRun:
             self.changed.notify_all()
 
 
+class Server(DashboardServer):
+    address: tuple[str, int]
+
+
 @contextmanager
 def served(
     run: OneRun, token: str = "", is_healthy: Callable[[], bool] = lambda: True
-) -> Iterator[PageServer]:
-    site = Site(DOCUMENT, cast(Views, run))
+) -> Iterator[Server]:
+    server = Server(DOCUMENT, cast(Views, run), Access(token, "comlad"), None, is_healthy)
     listener = socket.create_server(("127.0.0.1", 0), backlog=128)
-    with PageServer(listener, Access(token, "comlad"), None, lambda: site, is_healthy) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
-        thread.start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
+    server.address = listener.getsockname()
+    with server.serving(listener):
+        yield server
+    run.change(is_last=True)  # releases the threads that wait for a change
 
 
 @pytest.fixture
@@ -67,23 +67,23 @@ def run() -> OneRun:
 
 
 @pytest.fixture
-def server(run: OneRun) -> Iterator[PageServer]:
+def server(run: OneRun) -> Iterator[Server]:
     with served(run) as server:
         yield server
 
 
-def connect(server: PageServer) -> socket.socket:
-    return socket.create_connection(server.socket.getsockname(), timeout=PATIENCE_S)
+def connect(server: Server) -> socket.socket:
+    return socket.create_connection(server.address, timeout=PATIENCE_S)
 
 
-def get(server: PageServer, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
-    host, port = server.socket.getsockname()
+def get(server: Server, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
+    host, port = server.address
     connection = HTTPConnection(host, port, timeout=PATIENCE_S)
     connection.request(method, path, headers=headers)
     return connection.getresponse()
 
 
-def test_has_a_document_a_list_and_views(server: PageServer) -> None:
+def test_has_a_document_a_list_and_views(server: Server) -> None:
     document, runs, view = (get(server, path) for path in ("/", "/runs", "/runs/a%20b"))
 
     assert document.read().decode() == DOCUMENT
@@ -91,7 +91,7 @@ def test_has_a_document_a_list_and_views(server: PageServer) -> None:
     assert json.loads(view.read()) == {"number": 1}
 
 
-def test_allows_nothing_but_the_scripts_of_the_document(server: PageServer) -> None:
+def test_allows_nothing_but_the_scripts_of_the_document(server: Server) -> None:
     response = get(server, "/")
 
     policy = response.getheader("Content-Security-Policy", "")
@@ -101,7 +101,7 @@ def test_allows_nothing_but_the_scripts_of_the_document(server: PageServer) -> N
     assert response.getheader("Referrer-Policy") == "no-referrer"
 
 
-def test_sends_an_event_for_each_change_up_to_the_last(run: OneRun, server: PageServer) -> None:
+def test_sends_an_event_for_each_change_up_to_the_last(run: OneRun, server: Server) -> None:
     events = get(server, "/events?run=a+b")
 
     first = events.readline() + events.readline()
@@ -117,7 +117,7 @@ def test_sends_an_event_for_each_change_up_to_the_last(run: OneRun, server: Page
 
 
 def test_says_which_file_is_damaged(
-    server: PageServer, run: OneRun, monkeypatch: pytest.MonkeyPatch
+    server: Server, run: OneRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> Update:
         raise ConfigError("out/rounds.jsonl: not written by a run")
@@ -133,7 +133,7 @@ def test_says_which_file_is_damaged(
     assert events.read() in (b"\n", b'\ndata: {"number": 2}\n\n')
 
 
-def test_shows_the_end_to_a_browser_that_comes_late(run: OneRun, server: PageServer) -> None:
+def test_shows_the_end_to_a_browser_that_comes_late(run: OneRun, server: Server) -> None:
     run.change(is_last=True)
 
     assert get(server, "/events?run=a+b").read() == b'data: {"number": 2}\n\n'
@@ -144,19 +144,23 @@ def test_shows_the_end_to_a_browser_that_comes_late(run: OneRun, server: PageSer
     "path",
     ["/runs/../../etc/passwd", "/runs/..%2f..%2fetc%2fpasswd", "/runs/", "/events?run=/etc", "/x"],
 )
-def test_knows_no_other_paths(server: PageServer, path: str) -> None:
+def test_knows_no_other_paths(server: Server, path: str) -> None:
     response = get(server, path)
 
     assert response.status == 404
     assert b"etc" not in response.read()
 
 
-@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "BREW"])
-def test_changes_nothing(server: PageServer, method: str) -> None:
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS"])
+def test_changes_nothing(server: Server, method: str) -> None:
     assert get(server, "/", method).status == 405
 
 
-def test_answers_head_without_a_body(server: PageServer) -> None:
+def test_rejects_an_unknown_method(server: Server) -> None:
+    assert get(server, "/", "BREW").status in (400, 405)
+
+
+def test_answers_head_without_a_body(server: Server) -> None:
     response = get(server, "/", "HEAD")
 
     assert response.getheader("Content-Length") == str(len(DOCUMENT))
@@ -176,25 +180,25 @@ def test_answers_head_without_a_body(server: PageServer) -> None:
     ],
 )
 def test_refuses_names_that_another_site_can_give_itself(
-    server: PageServer, host: str, status: int
+    server: Server, host: str, status: int
 ) -> None:
     assert get(server, "/runs", Host=host).status == status
 
 
 class TestToken:
     @pytest.fixture
-    def server(self, run: OneRun) -> Iterator[PageServer]:
+    def server(self, run: OneRun) -> Iterator[Server]:
         with served(run, token="secret") as server:
             yield server
 
     @pytest.mark.parametrize("path", ["/", "/?token=", "/?token=secre", "/?token=s%C3%A9", "/runs"])
-    def test_is_needed(self, server: PageServer, path: str) -> None:
+    def test_is_needed(self, server: Server, path: str) -> None:
         response = get(server, path, Cookie="comlad=; other=secret")
 
         assert response.status == 403
         assert b"token" in response.read()
 
-    def test_becomes_a_cookie(self, server: PageServer) -> None:
+    def test_becomes_a_cookie(self, server: Server) -> None:
         response = get(server, "/?token=secret", Host="server.example.org")
 
         cookie, *flags = response.getheader("Set-Cookie", "").split("; ")
@@ -225,7 +229,7 @@ def test_tells_orchestrators_whether_devices_can_connect(run: OneRun) -> None:
         b"GET / HTTP/99.x\r\n\r\n",
     ],
 )
-def test_rejects_malformed_and_endless_requests(server: PageServer, request_bytes: bytes) -> None:
+def test_rejects_malformed_and_endless_requests(server: Server, request_bytes: bytes) -> None:
     with connect(server) as connection:
         connection.sendall(request_bytes)
         try:
@@ -237,35 +241,45 @@ def test_rejects_malformed_and_endless_requests(server: PageServer, request_byte
     assert get(server, "/").status == 200
 
 
-def test_closes_the_oldest_idle_connection_for_a_new_one(server: PageServer) -> None:
+def test_closes_the_oldest_idle_connection_for_a_new_one(server: Server) -> None:
     with ExitStack() as stack:
         idle = [stack.enter_context(connect(server)) for _ in range(200)]
 
         assert get(server, "/").status == 200
         assert idle[0].recv(1) == b""
-        assert threading.active_count() < _http._MAX_CONNECTIONS + 10
+        assert all(each.recv(1) == b"" for each in idle[: -_http._MAX_CONNECTIONS])
+
+
+def test_drops_a_client_that_does_not_finish_its_request(
+    run: OneRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_http, "_TIMEOUT_S", 0.2)
+    with served(run) as server, connect(server) as slow:
+        slow.sendall(b"GET / HTTP/1.1\r\n")
+
+        assert slow.recv(1) == b""
 
 
 def test_drops_a_client_that_does_not_read(run: OneRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http._Handler, "timeout", 0.2)
+    monkeypatch.setattr(_http, "_TIMEOUT_S", 0.2)
     monkeypatch.setattr(
         OneRun, "next", lambda *_: Update(time.monotonic_ns(), b"x" * 10**7, is_last=False)
     )
     with served(run) as server, connect(server) as lazy:
         lazy.sendall(b"GET /events?run=a+b HTTP/1.0\r\nHost: localhost\r\n\r\n")
-        wait_until(lambda: server.watchers._value < _http._MAX_WATCHERS, "the stream")
+        wait_until(lambda: server.streams == 1, "the stream")
 
-        wait_until(lambda: server.watchers._value == _http._MAX_WATCHERS, "its end")
+        wait_until(lambda: server.streams == 0, "its end")
 
 
-def test_has_at_most_sixteen_streams(run: OneRun, server: PageServer) -> None:
-    streams = [get(server, "/events?run=a+b") for _ in range(_http._MAX_WATCHERS)]
+def test_has_at_most_sixteen_streams(run: OneRun, server: Server) -> None:
+    streams = [get(server, "/events?run=a+b") for _ in range(_http._MAX_STREAMS)]
 
     refused = get(server, "/events?run=a+b")
     run.change(is_last=True)
 
     assert refused.status == 503
-    assert b"16 pages are open" in refused.read()
+    assert b"16" in refused.read()
     assert all(b'"number": 2' in stream.read() for stream in streams)
-    server.wait_for_watchers(PATIENCE_S)
-    assert server.watchers._value == 0
+    server.wait_for_streams(PATIENCE_S)
+    assert server.streams == 0

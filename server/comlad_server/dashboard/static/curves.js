@@ -1,7 +1,7 @@
 'use strict';
 // Metrics of one or several runs over rounds, bytes or seconds.
 
-// People who see few colours can tell these apart, on both backgrounds; dashes and letters help.
+// A colour-blind-safe palette for light and dark backgrounds; dashes and letters help as well.
 const COLOURS = {
   light: ['#0068a8', '#b8420a', '#00704f', '#a03a78', '#7a5c00', '#566170'],
   dark: ['#5cb8f0', '#ff9a5c', '#4fcf9f', '#f08cc4', '#e3c64a', '#b5bec8'],
@@ -9,10 +9,10 @@ const COLOURS = {
 const DASHES = [[], [9, 4], [3, 3], [12, 3, 3, 3], [6, 2], [1, 3]];
 const AXES = {
   rounds: { label: 'round', unit: 1 },
-  up_message_bytes: { label: 'megabytes that devices sent', unit: 1e6 },
+  up_message_bytes: { label: 'megabytes sent by devices', unit: 1e6 },
   seconds: { label: 'seconds', unit: 1 },
 };
-// uPlot's own ones end at 1e16, which the loss of a diverging run exceeds.
+// uPlot's default increments end at 1e16, which the loss of a diverging run exceeds.
 const increments = (smallest) => Array.from({ length: 308 - smallest }, (_, i) =>
   [1, 2, 5].map((digit) => Number(`${digit}e${smallest + i}`))).flat();
 const INCREMENTS = increments(-16);
@@ -24,7 +24,7 @@ const darkness = matchMedia('(prefers-color-scheme: dark)');
 const colour = (i) => COLOURS[darkness.matches ? 'dark' : 'light'][i % 6];
 const letter = (i) => String.fromCodePoint(65 + (i % 26));
 
-/** The ticks of an axis as text, with as many digits as tell them apart. */
+/** The ticks of an axis as text, with enough digits to distinguish them. */
 function tickTexts(ticks, metric) {
   const [first, second] = ticks.filter(hasValue);
   const largest = Math.max(...ticks.map(Math.abs));
@@ -34,7 +34,7 @@ function tickTexts(ticks, metric) {
   return ticks.map((tick) => (hasValue(tick) ? text(tick) : null));
 }
 
-/** A plot of one metric, which can be chosen; the last values stand above it. */
+/** A plot of one selectable metric, with the latest values above it. */
 class Figure {
   /**
    * @param preferred the end of a metric's name
@@ -133,7 +133,7 @@ class Figure {
     };
   }
 
-  /** Write the letter of each run at the end of its line, one below the other where they meet. */
+  /** Write the letter of each run at the end of its line, stacked where lines overlap. */
   writeLetters(plot) {
     const pixel = devicePixelRatio;
     const labels = this.tables.flatMap(([xs, ys], i) => {
@@ -158,7 +158,7 @@ class Figure {
     context.restore();
   }
 
-  /** Write the values under the pointer, or else the last ones. */
+  /** Write the values under the pointer, or otherwise the latest ones. */
   read() {
     const index = this.plot?.cursor.idx;
     const isPointed = hasValue(index);
@@ -177,7 +177,7 @@ class Figure {
 const figures = [new Figure('loss', 0), new Figure('accuracy', 1)];
 find('figures').append(...figures.map((figure) => figure.root));
 
-/** Draw the curves of these runs, the first of which is that of the page. */
+/** Draw the curves of these runs, starting with the selected one. */
 function renderCurves(ids) {
   const names = Object.keys(views.get(ids[0]).curve).filter((name) =>
     !NO_METRICS.includes(name) && !name.endsWith('_bytes'));

@@ -1,12 +1,12 @@
 'use strict';
-// The table of devices. A row is filled with another device when the order changes, so that a
-// thousand devices cost little.
+// The table of devices. Rows are reused when the order changes, so that the table stays fast with
+// a thousand devices.
 
 const FEW_ROWS = 50;
 let showsAll = false;
 let showsByzantine = false;
 
-/** The condition of a device in words, and a number that is greater for worse ones. */
+/** A device's status as text, and its severity for sorting. */
 function condition(device, isRunOver) {
   if (device.caught) return ['✕ out', 5];
   if (!isRunOver && device.connected === false) return ['○ not connected', 3];
@@ -29,14 +29,14 @@ function faults({ missing, rejected, stray, reason, caught }) {
 }
 
 /**
- * A column sorts by `value`, and has the `text` of it in a cell. It is left out if no device has a
+ * A column sorts by `value`, and displays `text` of that value. It is hidden if no device has a
  * value.
  */
 const COLUMNS = [
   { name: 'Device', value: (device) => device.device, text: String },
   { name: 'State', value: (device) => device.severity },
   { name: 'Distance', value: (device) => device.distance, text: (value) => number(value, 3) },
-  { name: 'Reply after', value: (device) => device.seconds, text: milliseconds, isNumber: true },
+  { name: 'Reply time', value: (device) => device.seconds, text: milliseconds, isNumber: true },
   {
     name: 'Claimed accuracy',
     value: (device) => device.claimed.accuracy,
@@ -74,7 +74,7 @@ function renderDevices({ experiment, status, byzantine }) {
   const { devices } = status;
   for (const device of devices) {
     const [text, severity] = condition(device, isOver(status.state));
-    // Of two in the same condition, the one with more faults is worse.
+    // Break ties by the number of faults.
     device.severity = severity + 1 - 1 / (1 + device.rejected + device.missing + device.stray);
     device.condition = text;
   }
@@ -103,21 +103,21 @@ function renderDevices({ experiment, status, byzantine }) {
   find('distances').hidden = !limit;
   if (limit) drawDistances(devices, marked, limit);
   write(find('measured'), byzantine
-    ? 'on average over the last 10 measured rounds'
-    : 'in the last measured round, since other devices are Byzantine in each');
+    ? 'averaged over the last 10 measured rounds'
+    : 'in the last measured round, because the Byzantine devices change every round');
   find('compressed').hidden = !compressors(experiment).length;
   renderButton(devices.length, byzantine);
   write(find('table-note'), tableNote(status));
 }
 
-/** What the numbers in the table leave out. */
+/** A note on the bytes that belong to no single device. */
 function tableNote({ devices, bytes: { up, down } }) {
   const shared = (direction, total) => devices.reduce(
     (rest, device) => rest - device.bytes[direction].message, total);
   const [sent, received] = [shared('up', up.message), shared('down', down.message)];
   if (!sent && !received) return '';
-  return `Devices in one process share a connection: ${bytes(received)} that they received `
-    + `together, and ${bytes(sent)} that they sent, are in no row.`;
+  return `Devices in one process share a connection: ${bytes(received)} received `
+    + `and ${bytes(sent)} sent jointly are not included in any row.`;
 }
 
 function newRow() {
@@ -151,7 +151,7 @@ function renderButton(devices, byzantine) {
   find('byzantine').ariaPressed = showsByzantine;
   const note = byzantine
     ? `◆ ${count(byzantine.length)} of ${plural(devices, 'device')}`
-    : 'Others are drawn in every round.';
+    : 'The Byzantine devices are redrawn every round.';
   write(find('byzantine-note'), showsByzantine ? note : '');
 }
 

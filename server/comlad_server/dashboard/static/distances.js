@@ -1,10 +1,10 @@
 'use strict';
-// A dot for each device at its distance from the aggregate, piled up where several are equally far.
+// A dot for each device at its distance from the aggregate, stacked where distances are equal.
 
 const DOT_SIZES = [24, 20, 16, 12, 9, 7, 5, 4, 3, 2];
 const AXIS_HEIGHT = 22;
 
-/** The largest distance to scale: one of a thousand times the others would hide all differences. */
+/** The end of the axis; an extreme outlier would otherwise hide all other differences. */
 function farthest(devices) {
   const distances = devices.map((device) => device.distance).filter(Number.isFinite);
   distances.sort((one, other) => one - other);
@@ -12,7 +12,7 @@ function farthest(devices) {
   return Math.min(distances.at(-1) ?? 0, middle * 6 || Infinity);
 }
 
-/** The devices by the place of their dot from the left, for dots of this size. */
+/** Group the devices by the horizontal position of their dot. */
 function pileUp(devices, limit, size, width) {
   const places = Math.floor((width - size) / size);
   const piles = new Map();

@@ -1,20 +1,20 @@
 'use strict';
-// Shows runs: those in the document, or else those that the server has, as they go on. Text from
-// outside only becomes the text of an element, never HTML.
+// Shows the runs embedded in the document, or otherwise follows those of the server. Untrusted
+// text is only ever inserted as text, never as HTML.
 
 const inlined = JSON.parse(find('views').textContent);
-const views = new Map(); // by the id of the run, as comlad_server.dashboard._contents gives them
+const views = new Map(); // by run id; see comlad_server.dashboard._contents
 let runs = []; // {id, name, state, closed, rounds} of all runs, the newest first
-let shown; // the id of the run on the page
-const compared = new Set(); // ids of others whose curves are drawn
-const known = new Set(); // ids of all runs when the page last turned to one
-let events; // of the run on the page
+let shown; // the id of the selected run
+const compared = new Set(); // ids of the runs that are compared with it
+const known = new Set(); // ids of all runs when the selection last changed
+let events; // the event stream of the selected run
 let isWaiting = false; // for the browser to draw
 
 function render() {
   if (isWaiting) return;
   isWaiting = true;
-  // A browser whose page is hidden calls this when it is seen again.
+  // In a hidden tab this is deferred until the tab is visible again.
   requestAnimationFrame(() => {
     isWaiting = false;
     const view = views.get(shown);
@@ -29,7 +29,7 @@ function render() {
   });
 }
 
-/** The choice of the run on the page. */
+/** The run selector. */
 function renderChoice() {
   const choice = find('run');
   find('run-choice').hidden = runs.length < 2;
@@ -39,7 +39,7 @@ function renderChoice() {
   choice.value = shown;
 }
 
-/** What keeps the curves of a drawn run from being compared with those of the run on the page. */
+/** The differences that make a run hard to compare with the selected one. */
 function differences(id) {
   const [own, other] = [shown, id].map((each) => views.get(each).experiment);
   const keys = Object.keys({ ...own.problem, ...other.problem }).filter((key) =>
@@ -92,7 +92,7 @@ function notify(text) {
   find('notice').hidden = !text;
 }
 
-const complain = (error) => notify(`A run cannot be read: ${error.message}`);
+const complain = (error) => notify(`Cannot read the run: ${error.message}`);
 
 async function ask(path) {
   const answer = await fetch(path);
@@ -100,7 +100,7 @@ async function ask(path) {
   return answer.json();
 }
 
-/** Keep a view, with the means of distances and seconds in place of the last ones. */
+/** Store a view, replacing the latest distances and reply times by their means. */
 function keep(id, view) {
   for (const device of view.status.devices) {
     for (const name of ['distance', 'seconds']) device[name] = view.replies[name]?.[device.device];
@@ -130,24 +130,24 @@ function show(id) {
     keep(id, JSON.parse(event.data));
     render();
   };
-  // The browser connects again by itself, unless the server answered with an error.
+  // The browser reconnects automatically, unless the server answered with an error.
   events.onerror = () => {
     notify(isOver(views.get(id)?.status.state)
-      ? 'The server has ended. This page keeps what it shows.'
-      : 'The server does not answer. This page keeps the last state and tries again.');
-    // An EventSource does not tell the reason.
+      ? 'The server has exited. This is the final state of the run.'
+      : 'The server is not responding. Showing the last known state and retrying.');
+    // An EventSource does not report the reason.
     if (!views.has(id)) ask(`runs/${encodeURIComponent(id)}`).catch(complain);
   };
 }
 
 /**
- * Show the run in the address, or else the newest. When others begin after its end, as in
- * `comlad demo`, the page turns to the newest of them and keeps the curves of those before.
+ * Show the run named in the URL, or otherwise the newest. If new runs start after it ends, as in
+ * `comlad demo`, switch to the newest and keep the earlier curves.
  */
 async function refresh() {
   if (!inlined) runs = await ask('runs');
   if (!runs.length) {
-    notify('There is no run yet.');
+    notify('No runs yet.');
     return;
   }
   const chosen = runs.find((run) => run.id === decodeURIComponent(location.hash.slice(1)));

@@ -1,5 +1,5 @@
 'use strict';
-// The head of the page, with the progress of a run and its totals, and its settings.
+// The dashboard's header: the run's progress, totals and settings.
 
 const STATES = {
   waiting: '○ Waiting for devices',
@@ -14,13 +14,13 @@ const kinds = (part) => [part].flat().map((each) => each?.kind).filter(Boolean);
 const compressors = (experiment) =>
   kinds(experiment.compressor).filter((kind) => kind !== 'identity');
 
-/** The parts of the experiment that matter most, in a line. */
+/** A one-line summary of the experiment's main components. */
 function describe(experiment) {
   const { problem = {}, coding = {}, aggregator = {}, attack } = experiment;
   const data = typeof problem.data === 'string' ? ` on ${problem.data}` : '';
   return [
     `${problem.kind}${data}`,
-    `rule: ${[...kinds(aggregator.before), ...kinds(aggregator)].join(' + ')}`,
+    `aggregator: ${[...kinds(aggregator.before), ...kinds(aggregator)].join(' + ')}`,
     coding.load > 1 && `load ${coding.load}`,
     kinds(experiment.estimator).filter((kind) => kind !== 'plain').join(),
     compressors(experiment).join(' + '),
@@ -28,7 +28,7 @@ function describe(experiment) {
   ].filter(Boolean).join(' · ');
 }
 
-/** The speed that a running server has measured last, or else that of the whole run. */
+/** The live server's latest speed, or otherwise the average over the whole run. */
 const roundsPerSecond = (status) =>
   (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
 
@@ -60,31 +60,31 @@ function renderRun({ experiment, status }) {
   write(find('experiment'), tables.join('\n'));
 }
 
-/** A sentence for each of the first builds that compute other last bits than the server. */
+/** One sentence for each of the first five builds whose rounding differs from the server's. */
 function describeUnlike(devices) {
   const builds = [...new Set(devices.map(({ unlike }) => unlike).filter(Boolean))];
   const sentences = builds.slice(0, 5).map((build) => {
     const ids = devices.filter(({ unlike }) => unlike === build).map(({ device }) => device);
     const shown = ids.slice(0, 10).join(', ') + (ids.length > 10 ? ` and ${ids.length - 10} more` : '');
-    const who = ids.length > 1 ? `Devices ${shown} compute` : `Device ${shown} computes`;
-    return `${who} other last bits: ${build}.`;
+    const who = ids.length > 1 ? `Devices ${shown}` : `Device ${shown}`;
+    return `${who}: floating-point results differ from the server's (${build}).`;
   });
-  return sentences.join(' ') + (builds.length > 5 ? ' So do further builds.' : '');
+  return sentences.join(' ') + (builds.length > 5 ? ' More builds differ as well.' : '');
 }
 
-/** The number of audits, and a sentence for each of the first devices that they have excluded. */
+/** The number of audits, and one sentence for each of the first five excluded devices. */
 function describeAudits({ audited, devices }) {
   const out = devices.filter(({ caught }) => caught);
   const sentences = out.slice(0, 5).map(({ device, caught }) => `Device ${device} was ${caught}.`);
-  return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} out.`, ...sentences].join('\n');
+  return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} excluded.`, ...sentences].join('\n');
 }
 
-/** The promise of a run with noise. */
+/** The differential-privacy guarantee of a run. */
 function describePrivacy({ privacy: { epsilon, delta, mode }, rounds }) {
-  const promise = `ε = ${epsilon}, δ = ${delta} for each record in ${plural(rounds, 'round')}`;
+  const promise = `ε = ${epsilon}, δ = ${delta} per record over ${plural(rounds, 'round')}`;
   return mode === 'protected'
-    ? `Privacy as planned: ${promise}. The report and the devices' ledgers add repeated rounds.`
-    : `Privacy SIMULATED (${promise}): the noise follows from the seed and protects nobody.`;
+    ? `Planned privacy guarantee: ${promise}. The report and the devices' ledgers also count repeated rounds.`
+    : `Privacy SIMULATED (${promise}): the noise is derived from the seed and provides no privacy.`;
 }
 
 function renderTotals(status) {
@@ -96,8 +96,8 @@ function renderTotals(status) {
     Speed: speed && Number.isFinite(speed) ? `${number(speed, 3)} rounds/s` : '–',
     Devices: isOver(state) || devices[0].connected === null
       ? count(devices.length) : `${count(connected)} of ${count(devices.length)} connected`,
-    'Devices sent': bytes(status.bytes.up.message),
-    'Devices received': bytes(status.bytes.down.message),
+    'Sent by devices': bytes(status.bytes.up.message),
+    'Received by devices': bytes(status.bytes.down.message),
     'Missing replies': count(status.faults.missing),
     'Rejected replies': count(status.faults.rejected),
     'Stray replies': count(status.faults.stray),
@@ -110,7 +110,7 @@ function renderTotals(status) {
   Object.values(texts).forEach((text, i) => write(list.children[i].lastChild, text));
 }
 
-/** A top-level key of experiment.toml; tables inside tables on one line. */
+/** A top-level key of experiment.toml; nested tables are written inline. */
 function toml(name, value) {
   const inline = (each) => {
     if (Array.isArray(each)) return `[${each.map(inline).join(', ')}]`;

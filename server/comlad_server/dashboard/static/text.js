@@ -1,5 +1,5 @@
 'use strict';
-// Numbers and sizes as text, and text in elements.
+// Number formatting and DOM helpers.
 
 const FONT = 'system-ui, "Noto Sans", sans-serif'; // on canvases
 
@@ -55,7 +55,7 @@ function element(tag, properties = {}, ...children) {
   return made;
 }
 
-/** Change text only if it differs, which keeps a selection and costs nothing. */
+/** Set the text only if it has changed, which preserves the user's selection. */
 function write(where, text) {
   if (where.textContent !== text) where.textContent = text;
 }
