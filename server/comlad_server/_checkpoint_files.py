@@ -43,7 +43,7 @@ def write_checkpoint(
     header, arrays = {"format": _FORMAT, **header}, dict(arrays)
     try:
         if arrays[_MODEL].nbytes >= _LARGE_BYTES:
-            with _replacing(path.with_suffix(".npy")) as file:
+            with replacing(path.with_suffix(".npy")) as file:
                 np.save(file, arrays.pop(_MODEL))
                 header[_MODEL] = _digest(file).hex()
         text = np.frombuffer(json.dumps(header).encode(), np.uint8)
@@ -137,13 +137,13 @@ def sync_directory(directory: Path) -> None:
 
 
 def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
-    with _replacing(path) as file:
+    with replacing(path) as file:
         np.savez(file, **arrays)
         file.write(_digest(file))
 
 
 @contextmanager
-def _replacing(path: Path) -> Iterator[BinaryIO]:
+def replacing(path: Path) -> Iterator[BinaryIO]:
     """Open a temporary file that atomically replaces `path` once it is flushed."""
     with (draft := path.with_suffix(".draft")).open("w+b") as file:
         yield file

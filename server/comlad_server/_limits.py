@@ -1,14 +1,6 @@
-"""Limits on device processes: none can stop the run, slow it for long or fill the server's memory.
+"""Limits that keep a device process from stalling the run or exhausting the server's memory.
 
-    JoinRateLimit       a process that joins again and again, at the price of a handshake,
-                        a broadcast and log lines each time
-    ExponentialBackoff  a process that returns as soon as it has been cut off
-    StragglerPolicy     a silent device for which every round would wait until its deadline
-    RejectionBudget     a process that sends more than one reply to each round
-    CallLimit           a key that opens many calls at a time
-    PerPeerLock         a connection with many calls that each need memory before they are checked
-
-Times are in seconds, from any clock of the caller's that never goes back.
+Times are in seconds, from any monotonic clock.
 """
 
 import asyncio
@@ -22,29 +14,23 @@ from comlad.config import Identity
 from comlad.errors import MessageError, Status
 from comlad.experiment import Devices
 
-# Rounds that can wait in a connection for a device that is slow to read them.
+# The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000
-# The longest time for which a late device is excused, in deadlines.
+# The longest time for which rounds do not wait for a straggler, in deadlines.
 _MAX_EXCUSED_DEADLINES = 64
-# Calls of each device of a key at a time: its stream, an older stream that has not been found
-# dead yet, the dataset, and its estimator state.
+# Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
 _MAX_CALLS = 4
 
 
 class JoinRateLimit:
-    """Limits how often each device joins.
-
-    Args:
-        max_joins: How often it may join within a period.
-        period_s: The length of a period, which begins with a join.
-    """
+    """Allows each device `max_joins` joins per period; a period starts with a join."""
 
     def __init__(self, max_joins: int, period_s: float) -> None:
         self.max_joins, self.period_s = max_joins, period_s
-        self._periods: dict[int, tuple[float, int]] = {}  # by device: begin, number of joins
+        self._periods: dict[int, tuple[float, int]] = {}  # by device: start time, number of joins
 
     def is_exceeded(self, devices: Iterable[int], now: float) -> bool:
-        """Count a join of these devices; whether one of them has joined too often."""
+        """Count a join of these devices; return True if any of them has joined too often."""
         return max([self._count(device, now) for device in devices], default=0) > self.max_joins
 
     def _count(self, device: int, now: float) -> int:
@@ -62,12 +48,9 @@ class _Suspension:
 
 
 class ExponentialBackoff:
-    """Suspends devices or keys, each time for twice as long as before.
+    """Suspends devices or certificates, doubling the duration from `first_s` up to `longest_s`.
 
-    Args:
-        first_s: The length of the first suspension.
-        longest_s: The greatest length. A key that has not been suspended for as long starts
-            again with the first.
+    The duration is reset after `longest_s` without a suspension.
     """
 
     def __init__(self, first_s: float, longest_s: float) -> None:
@@ -75,7 +58,7 @@ class ExponentialBackoff:
         self._last: dict[Hashable, _Suspension] = {}
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
-        """Suspend those that are not suspended already."""
+        """Suspend the keys that are not already suspended."""
         self._drop_expired(now)
         for key in keys:
             last = self._last.get(key)
@@ -99,17 +82,14 @@ class ExponentialBackoff:
 
 
 class StragglerPolicy:
-    """Decides for which devices a round waits: for all but those that were late.
+    """Decides which devices a round waits for.
 
-    A device that misses a deadline is excused: for the length of a deadline, and for twice as long
-    each further time, rounds close without waiting for it. A silent device can therefore slow a
-    run to half its speed at most. Replies of an excused device are accepted as usual.
+    A device that misses a deadline is excused: rounds close without waiting for it, for one
+    deadline at first and twice as long each further time. A silent device can therefore at most
+    halve the speed of a run. Its replies are still accepted if they arrive in time.
 
-    No more devices are excused than a round can do without. If more are late, the network is the
-    likely cause, and rounds wait for the others.
-
-    Args:
-        devices: The [devices] table.
+    At most as many devices are excused as a round can spare; more stragglers than that suggest a
+    network problem.
     """
 
     def __init__(self, devices: Devices) -> None:
@@ -118,11 +98,11 @@ class StragglerPolicy:
         self._backoff = ExponentialBackoff(devices.deadline_s, longest_s)
 
     def deadline_missed(self, devices: Collection[int], now: float) -> None:
-        """Excuse devices for which a round waited in vain."""
+        """Excuse devices that missed a deadline."""
         self._backoff.suspend(devices, now)
 
     def awaited(self, connected: set[int], now: float) -> set[int]:
-        """The connected devices for which a round waits that opens now."""
+        """The connected devices that a round opening now should wait for."""
         seconds = self._backoff.suspended(now)
         if not seconds:
             return connected
@@ -130,16 +110,16 @@ class StragglerPolicy:
         return connected.difference(late[: self._dispensable(len(connected))])
 
     def is_outage(self, disconnected: int) -> bool:
-        """Tell whether a round waits for so many devices that have disconnected during it.
+        """Return True if a round should wait for the devices that disconnected during it.
 
-        It does if they are several, and more than can be Byzantine. Those that stay or return first
-        would else train alone, with a lower f, unless a quorum prevents that.
+        That is the case if there are several, and more than can be Byzantine. Without a quorum the
+        remaining devices would otherwise train alone, with a lower f.
         """
         devices = self._devices
         return devices.quorum is None and disconnected > max(devices.tolerated_per_round, 1)
 
     def _dispensable(self, connected: int) -> int:
-        """The number of connected devices that a round can do without."""
+        """The number of connected devices that a round can spare."""
         participants, most = self._devices.participants, self._devices.tolerated_per_round
         if self._devices.quorum is not None:
             most = min(most, participants - self._devices.quorum)
@@ -147,19 +127,14 @@ class StragglerPolicy:
 
 
 class RejectionBudget:
-    """Limits how many Rejections one stream causes, over the whole run.
+    """Limits the number of rejected messages on one stream over the whole run.
 
-    A device that is many rounds behind replies to them one after the other, and each of these
-    replies is stray because its round is closed. Therefore every round that was sent to the stream
-    allows one rejected or stray reply for each of its devices. Beyond that only a few stray
-    messages are allowed, though they may be too few in any one round to be noticed.
-
-    Args:
-        devices: The number of devices on the stream.
+    A straggler replies to rounds that are already closed, so every round that is sent allows one
+    rejection per device. Beyond that, only a few stray messages are allowed.
     """
 
     def __init__(self, devices: int) -> None:
-        self.due_replies = 0  # to rounds that were sent and have no reply yet
+        self.due_replies = 0  # replies still expected for the rounds that were sent
         self._devices = devices
         self._most_due = _MAX_UNREAD_ROUNDS * devices
         self._left = 4 * devices + 4
@@ -170,12 +145,8 @@ class RejectionBudget:
         self.due_replies = due if due < most else most
 
     def message_received(self, rejections: int) -> None:
-        """Charge a message with so many rejections.
-
-        Raises:
-            MessageError: There were too many; the stream must be cut off.
-        """
-        if not rejections:  # it replies to the open round, so that no older reply will follow
+        """Charge a message's rejections; raises MessageError if the budget is exhausted."""
+        if not rejections:  # a reply to the open round, so no older reply will follow
             self.due_replies = 0
             return
         allowed = min(self.due_replies, rejections)
@@ -183,41 +154,34 @@ class RejectionBudget:
         self._left -= rejections - allowed
         if self._left < 0:
             raise MessageError(
-                "too many stray messages for the rounds that were sent",
-                Status.RESOURCE_EXHAUSTED,
+                "too many stray messages", Status.RESOURCE_EXHAUSTED, code="unexpected"
             )
 
 
 class CallLimit:
-    """Limits how many calls each key has open at a time.
-
-    Without certificates peers cannot be told apart, and there is no limit.
-    """
+    """Limits the concurrent calls per certificate; without TLS there is no limit."""
 
     def __init__(self) -> None:
         self._open: Counter[Identity] = Counter()
 
     @contextmanager
     def count(self, identity: Identity | None) -> Iterator[None]:
-        """Count a call while the block runs.
-
-        Raises:
-            MessageError: The key has too many open already.
-        """
+        """Count a call while the block runs; raises MessageError if too many are open."""
         if identity is None:
             yield
             return
         most = _MAX_CALLS * identity.count
         if self._open[identity] >= most:
             raise MessageError(
-                f"{most} calls with the key of {identity} are open: must be no more",
+                f"too many concurrent calls with the certificate of {identity}: the limit is {most}",
                 Status.RESOURCE_EXHAUSTED,
+                code="unavailable",
             )
         self._open[identity] += 1
         try:
             yield
         finally:
-            self._open -= Counter([identity])  # drops keys without calls
+            self._open -= Counter([identity])  # drops entries that reach zero
 
 
 class PerPeerLock:

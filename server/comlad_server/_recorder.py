@@ -1,4 +1,4 @@
-"""Evaluate models after rounds, and write the records of rounds in order, and checkpoints."""
+"""Evaluate the model, and write round records and checkpoints in order."""
 
 import asyncio
 import math
@@ -12,24 +12,19 @@ from comlad_server._events import Observer
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results
 
-# An evaluation is run in a thread if the last one took longer. For a shorter one the thread would
-# cost more than it gains.
+# Evaluate in a thread if the last evaluation took longer than this; otherwise it is not worth it.
 _LONG_EVALUATION_S = 0.005
 
 
 class Recorder:
     """Records the closed rounds of a run.
 
-    While a large model is evaluated in a thread, further rounds close. Their records are written
-    after its own, so that the results do not depend on how long an evaluation takes.
+    While a large model is evaluated in a thread, later rounds can close. Their records are held
+    back, so that the results do not depend on how long the evaluation takes.
 
     Args:
-        session: The run.
-        results: Its files.
-        checkpoints: Writes a checkpoint if one is due after a record.
-        observe: Called with the event of each round.
-        with_claims: Adds to a record what devices claimed since the last call.
-        on_evaluated: Called when an evaluation in a thread has ended.
+        with_claims: Adds the values that devices reported since the last call to a record.
+        on_evaluated: Called when an evaluation in a thread has finished.
     """
 
     def __init__(
@@ -49,14 +44,11 @@ class Recorder:
         self._observe = observe
         self._with_claims = with_claims
         self._evaluation: asyncio.Task[RoundRecord] | None = None  # in a thread
-        self._waiting: list[RoundRecord] = []  # of the rounds after the one that it evaluates
-        self._evaluation_seconds = math.inf  # of the last one
+        self._waiting: list[RoundRecord] = []  # held back until the evaluation has finished
+        self._evaluation_seconds = math.inf  # duration of the last evaluation
 
     async def add(self, closed: ClosedRound, reply_seconds: float, close_seconds: float) -> None:
-        """Record a round; it is dropped if the run has diverged before.
-
-        If its model is to be evaluated, waits until the evaluation before it has ended.
-        """
+        """Record a round unless the run has diverged; only one evaluation runs at a time."""
         is_evaluated = self._session.is_evaluated(closed)
         if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
             await self.finish()
@@ -79,7 +71,7 @@ class Recorder:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
     async def finish_if_evaluated(self) -> None:
-        """Write the records that no longer wait for an evaluation, which frees an earlier model."""
+        """Write the held-back records if the evaluation has finished, which frees its model."""
         if self._evaluation is not None and self._evaluation.done():
             await self.finish()
 
@@ -93,12 +85,12 @@ class Recorder:
             self._write([evaluation.result(), *waiting])
 
     def save_during_evaluation(self) -> None:
-        """Start a checkpoint of the recorded rounds if the process may end before an evaluation."""
+        """Checkpoint the recorded rounds now, in case the process is killed while evaluating."""
         if self._evaluation is not None:
             self._checkpoints.write_if_due(self._session, at_the_end=True)
 
     def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
-        """The record with its metrics."""
+        """Add the metrics to a record."""
         started = time.perf_counter()
         metrics = evaluation()
         self._evaluation_seconds = time.perf_counter() - started
@@ -118,12 +110,7 @@ class Recorder:
 class CheckpointWriter:
     """Writes the checkpoints of a run, one at a time, in a thread.
 
-    Args:
-        checkpoints: Where they are written; None: none are.
-        results: The files of the run.
-        totals: Saved with each checkpoint.
-        observe: Called with events.
-        announce: Called with the rounds of all checkpoints at the start, and before one is written.
+    `announce` receives the rounds of all checkpoints, at the start and before each write.
     """
 
     def __init__(
@@ -149,12 +136,12 @@ class CheckpointWriter:
         return self._writing is not None and not self._writing.done()
 
     def write_if_due(self, session: Session, *, at_the_end: bool = False) -> None:
-        """Start to write a checkpoint if one is due and none is being written."""
+        """Start writing a checkpoint if one is due and none is being written."""
         if not self.is_writing:
             self._start(session, at_the_end=at_the_end)
 
     async def write_last(self, session: Session) -> None:
-        """Write a checkpoint of all recorded rounds, unless there is one."""
+        """Write a checkpoint of all recorded rounds, unless it already exists."""
         if self._writing is not None:
             await self._writing
         self._start(session, at_the_end=True)
@@ -180,7 +167,7 @@ class CheckpointWriter:
             # A checkpoint refers to the rounds before it, which must be on the disk first.
             await asyncio.to_thread(self._results.sync)
             path = await asyncio.to_thread(checkpoints.save, checkpoint)
-        except OSError as error:  # the run continues; the checkpoint before is still there
+        except OSError as error:  # the run continues; the previous checkpoint is still there
             self._observe({"event": "no_checkpoint", "round": rounds, "reason": str(error)})
             return
         seconds = time.perf_counter() - started

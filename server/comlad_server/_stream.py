@@ -14,21 +14,19 @@ from comlad.wire import Broadcast
 from comlad_server._limits import RejectionBudget
 from comlad_server._tcp import TcpCounter
 
-# Small messages that may be queued for each device if the device process does not read them.
+# The number of small messages per device that may be queued for a process that does not read.
 _MAX_QUEUED = 32
 
 
 class Stream:
     """The server's end of a gRPC stream; writes in the background, so that no round waits for it.
 
-    A newer round replaces an older one that is not yet sent completely: the device could not reply
-    to that in time. But not if the device takes updates of its model: it needs the older one for
-    these, and would never get a model that takes longer than a round.
+    A new round replaces a partly sent one, to which the device could no longer reply in time. The
+    exception is a device that receives model deltas: it needs every model as the next delta's base.
 
     Args:
         devices: The ids of the process's devices, by slot.
         write: Sends a message; raises grpc.aio.BaseError if the peer is gone.
-        peer: The address of the peer, as gRPC names it.
     """
 
     def __init__(
@@ -39,17 +37,17 @@ class Stream:
     ) -> None:
         self.devices = devices
         self.peer = peer
-        self.token = secrets.token_bytes(16)  # names the stream in other calls
+        self.token = secrets.token_bytes(16)  # identifies the stream in other calls
         self.backoff_keys: tuple[Hashable, ...] = devices  # suspended if the stream is cut off
         self.rejections = RejectionBudget(len(devices))
         self.recovered: set[int] = set()  # devices that were sent their estimator state
-        self.due_chunks = 0  # the most that the states have for which audits have asked
+        self.due_chunks = 0  # an upper bound on the state chunks that audits have requested
         self.last_reported = -1  # the round of the last Report
         self.interface: str | None = None  # the network interface, if these are counted
         self.end_reason: MessageError | None = None  # sent to the peer if the server ends it
         self.on_end: Callable[[], object] = lambda: None
         self._write = write
-        self.tcp: TcpCounter | None = None  # the counter of the connection; None: there is none
+        self.tcp: TcpCounter | None = None  # None if the connection cannot be counted
         self._queue: deque[bytes] = deque()
         self._checkpoints: bytes | None = None
         self._next: tuple[Broadcast, Callable[[], ByteCount]] | None = None
@@ -59,25 +57,16 @@ class Stream:
         self._writer: asyncio.Task[None] | None = None
 
     def set_model(self, model_id: int | None) -> None:
-        """Note the model that the process has, as in `ReadyClaims`."""
+        """Record which model the process says that it already has."""
         self._sent, self._takes_updates = model_id, model_id is not None
 
     def send_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:
-        """Send a round; replaces an older one that is not yet sent completely.
-
-        Args:
-            broadcast: The messages of the round.
-            byte_count: Returns the byte count to which a message is added when it is sent.
-        """
+        """Queue a round; each message is charged to `byte_count()` when it is sent."""
         self._next = broadcast, byte_count
         self._wake_writer()
 
     def send(self, message: bytes) -> None:
-        """Send a small message, before the remaining messages of a round.
-
-        Raises:
-            ConnectionError: Too many are queued: the device process does not read them.
-        """
+        """Queue a small message ahead of the round; raises ConnectionError if too many wait."""
         if len(self._queue) >= _MAX_QUEUED * (1 + len(self.devices)):
             raise ConnectionError("the device process does not read its messages")
         self._queue.append(message)
@@ -90,7 +79,7 @@ class Stream:
             self._wake_writer()
 
     async def finish(self, message: bytes) -> None:
-        """Send the queued messages and a last one, but not the rest of a round; end the stream."""
+        """Drop the current round, send the queued messages and a final one, and end the stream."""
         self._checkpoints = self._next = self._current = None
         with suppress(ConnectionError):
             self.send(message)
@@ -99,13 +88,13 @@ class Stream:
         self.on_end()
 
     def end(self, reason: MessageError) -> None:
-        """End the stream at once; the peer is sent the reason."""
+        """End the stream immediately, and tell the peer why."""
         self.end_reason = reason
         self.on_end()
 
     def close(self) -> None:
         """Drop unsent messages, after the stream has ended."""
-        self._next = self._current = None  # they have a model
+        self._next = self._current = None  # frees the model
         if self._writer is not None:
             self._writer.cancel()
         if self.tcp is not None:

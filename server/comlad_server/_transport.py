@@ -13,8 +13,8 @@ from comlad.wire import transport_bound
 
 logger = logging.getLogger(__name__)
 
-# A device process needs two calls: its stream, and one to fetch data. Without this limit, 2000
-# idle calls used 45 MB; with it, 5 MB.
+# A device process needs two calls: its stream, and one to fetch data.
+# 2000 idle calls used 45 MB without this limit, and 5 MB with it.
 _CALLS_PER_CONNECTION = 4
 # Spare connections for watchers, health checks, reconnecting devices and peers that have not joined.
 _MORE_CONNECTIONS = 128

@@ -1,15 +1,13 @@
 """The files of an audited run, which `comlad verify` reads.
 
     audits/ROUND-DEVICE/finding.json    a failed audit
-    audits/ROUND-DEVICE/case.npz        all that is needed to repeat it, if a reply was wrong
+    audits/ROUND-DEVICE/case.npz        the inputs to repeat it, if the update was wrong
     audits/replies/ROUND.npz            all replies, with [audit] keep_replies
 
-Each line of its rounds.jsonl ends with `chain`: the SHA-256 of the previous line's chain and of the
-rest of this line.
+Each line of rounds.jsonl ends with `chain`, a SHA-256 of the previous chain value and this line.
 """
 
 import json
-import os
 import shutil
 import zipfile
 from collections import deque
@@ -29,7 +27,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.rng import device_key
 from comlad.runs import Finding, reading
-from comlad_server.checkpoints import sync_directory
+from comlad_server._checkpoint_files import replacing, sync_directory
 
 __all__ = [
     "AUDITS",
@@ -53,7 +51,7 @@ _CHAIN_KEY = b', "chain": "'
 
 
 class DeviceKey(NamedTuple):
-    """The key of a device: its certificate's serial number, and the ids that are out with it."""
+    """A device certificate's serial number, and the ids that are excluded with it."""
 
     serial_number: int
     devices: frozenset[int]
@@ -65,13 +63,7 @@ def write_audit(
     audit: RoundAudit,
     keys: Mapping[int, DeviceKey] | None = None,
 ) -> tuple[Finding, ...]:
-    """Write the files of a concluded audit; returns its findings, which are then on the disk.
-
-    A finding has the key of its device, if `keys` has that by id.
-
-    Raises:
-        OSError: A file could not be written.
-    """
+    """Flush the files of a completed audit to disk, and return its findings."""
     assert audit.record is not None
     table, round = prepared.experiment.audit, audit.plan.round
     if table is not None and table.keep_replies:
@@ -82,21 +74,22 @@ def write_audit(
         (folder / f"{round}.npz").write_bytes(_pack(arrays))
     for finding in audit.record.findings:
         if (file := _folder(directory, finding) / "finding.json").exists():
-            continue  # of a round that was run before
+            continue  # this round is being repeated after a restart
         file.parent.mkdir(parents=True, exist_ok=True)
         contents: dict[str, Any] = finding._asdict()
         if keys and (key := keys.get(finding.device)):
             contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
         if finding.kind == "wrong" and finding.round == round and finding.device in audit.verdicts:
             contents |= _write_case(file.parent, prepared, *audit.verdicts[finding.device])
-        _write_durably(file, json.dumps(contents, indent=2).encode() + b"\n")
-        for parent in file.parents[:3]:
+        with replacing(file) as draft:
+            draft.write(json.dumps(contents, indent=2).encode() + b"\n")
+        for parent in file.parents[1:3]:
             sync_directory(parent)
     return audit.record.findings
 
 
 def read_findings(directory: Path) -> list[Finding]:
-    """The findings of a run in the order of rounds; raises ConfigError if one is damaged."""
+    """Read the findings of a run, in round order."""
     findings = []
     for file in sorted((directory / AUDITS).glob("*/finding.json")):
         with reading(file):
@@ -106,18 +99,20 @@ def read_findings(directory: Path) -> list[Finding]:
 
 
 def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
-    """The key of a finding's device, if it had one; raises ConfigError if the file is damaged."""
+    """Read the certificate of a finding's device; None if the run had no TLS."""
     with reading(file := _folder(directory, finding) / "finding.json"):
         key = json.loads(file.read_bytes()).get("key")
         return DeviceKey(int(key["serial"], 16), frozenset(key["devices"])) if key else None
 
 
 def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
-    """The wrong reply of a finding, and S; raises ConfigError if a file is missing or damaged."""
+    """Read a finding's wrong reply, and the scale against which it was compared."""
     with reading(folder := _folder(directory, finding)):
         contents = json.loads((folder / "finding.json").read_bytes())
         if sha256(data := (folder / "case.npz").read_bytes()).hexdigest() != contents["sha256"]:
-            raise ConfigError(f"{folder / 'case.npz'}: must have the SHA-256 in finding.json")
+            raise ConfigError(
+                f"{folder / 'case.npz'} does not match the SHA-256 in finding.json", code="mismatch"
+            )
         arrays, accepted = _unpack(data), contents["last_accepted"]
         assignment = Assignment(
             round=finding.round,
@@ -138,7 +133,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
 
 
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
-    """The kept replies of a round by device id; raises ConfigError if their file is damaged."""
+    """Read the stored replies of a round, by device id."""
     with reading(file := directory / AUDITS / "replies" / f"{round}.npz"):
         arrays = _unpack(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}
@@ -154,34 +149,35 @@ def remove_audits(directory: Path) -> None:
 
 
 def chained(line: bytes, previous: bytes) -> tuple[bytes, bytes]:
-    """A line of JSON with its `chain`, and that chain in hexadecimal digits."""
+    """Append `chain` to a JSON line; return the new line and the hexadecimal chain value."""
     link = sha256(previous + line).hexdigest().encode()
     return line[:-2] + _CHAIN_KEY + link + b'"}\n', link
 
 
 def unchained(line: bytes) -> tuple[bytes, bytes]:
-    """The line that `chained` was given, and its chain."""
+    """Invert `chained`: return the original line and its chain value."""
     text, _, link = line.rpartition(_CHAIN_KEY)
     return text + b"}\n", link[:-3]
 
 
 def last_link(directory: Path) -> bytes:
-    """The chain of the last line of a run's rounds.jsonl; empty if it has no line."""
+    """The chain value of the last line of rounds.jsonl; empty if the file is empty."""
     with (directory / "rounds.jsonl").open("rb") as lines:
         return unchained(b"".join(deque(lines, maxlen=1)))[1]
 
 
 def _write_case(folder: Path, prepared: Prepared, case: Case, verdict: Verdict) -> dict[str, Any]:
-    """Write case.npz; returns the keys of finding.json that belong to it."""
+    """Write case.npz, and return the related keys of finding.json."""
     experiment, plan = prepared.experiment, case.assignment
     arrays = {"model": plan.model, **_reply_arrays("sent", case.sent)}
     states = {name: state for name in _STATES if (state := getattr(case, name)) is not None}
     for name, state in states.items():
-        # By number: a device has chosen the names, and not all are valid in a zip file.
+        # Stored by index: the device chose the names, which may be invalid in a zip file.
         arrays |= {f"{name}/{i}": vector for i, vector in enumerate(state.values())}
     if verdict.expected is not None:
         arrays["expected"] = verdict.expected
-    _write_durably(folder / "case.npz", data := _pack(arrays))
+    with replacing(folder / "case.npz") as draft:
+        draft.write(data := _pack(arrays))
     return {
         "task": int(plan.tasks[0]),
         "subsets": plan.task_subsets(experiment.coding)[0].tolist(),
@@ -198,7 +194,7 @@ def _write_case(folder: Path, prepared: Prepared, case: Case, verdict: Verdict) 
 
 
 def _folder(directory: Path, finding: Finding) -> Path:
-    # In one round a device can be warned, and be excluded with another one of its key.
+    # A device can have two findings in a round: its own, and one for sharing a certificate.
     suffix = "-key" if finding.kind == "key" else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 
@@ -227,11 +223,3 @@ def _unpack(data: bytes) -> _Arrays:
             return {name: members[name] for name in members.files}
     except (zipfile.BadZipFile, EOFError, RuntimeError) as error:
         raise ValueError(error) from error
-
-
-def _write_durably(path: Path, data: bytes) -> None:
-    with (draft := path.with_suffix(".draft")).open("wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(path)

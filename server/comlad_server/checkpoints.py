@@ -1,4 +1,4 @@
-"""Checkpoints: files from which a run continues."""
+"""Write checkpoints, and find the one from which a run can resume."""
 
 import json
 import re
@@ -47,27 +47,16 @@ _KEPT = 2
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A run between two rounds.
-
-    Args:
-        snapshot: The state of the run.
-        rounds_bytes: The size of rounds.jsonl up to this round.
-        totals: The engine's own totals as JSON: `seconds`, and those of `ServerTotals`.
-        path: The file that it was read from.
-    """
+    """The state of a run between two rounds."""
 
     snapshot: Snapshot
-    rounds_bytes: int
-    totals: Mapping[str, Any] = field(default_factory=dict)
-    path: Path | None = None
+    rounds_bytes: int  # the size of rounds.jsonl up to this round
+    totals: Mapping[str, Any] = field(default_factory=dict)  # `ServerTotals`, or only `seconds`
+    path: Path | None = None  # the file that it was read from
 
 
 class ServerTotals:
-    """Totals of a run that are in no round's record, over all its restarts.
-
-    Args:
-        devices: N.
-    """
+    """The totals that belong to no single round, accumulated over all restarts."""
 
     def __init__(self, devices: int) -> None:
         self.setup = ByteCount(devices)  # bytes outside of rounds
@@ -77,7 +66,7 @@ class ServerTotals:
         self._started: float | None = None
 
     def start_clock(self) -> None:
-        """Count seconds from now on."""
+        """Start measuring the training time."""
         self._started = time.perf_counter()
 
     @property
@@ -96,12 +85,7 @@ class ServerTotals:
         }
 
     def restore(self, checkpoint: Checkpoint, repeated_rounds: int) -> None:
-        """Continue the totals of a checkpoint.
-
-        Args:
-            checkpoint: One of this server, or of an in-process run, which has only seconds.
-            repeated_rounds: Rounds that were closed after it and are run again.
-        """
+        """Continue from the totals of a checkpoint; an in-process run saves only `seconds`."""
         table = checkpoint.totals
         self._seconds_before = table["seconds"]
         if "setup" in table:
@@ -120,13 +104,7 @@ class ServerTotals:
 
 
 class Checkpoints:
-    """Writes the checkpoints of one run.
-
-    Args:
-        directory: The run's results; checkpoints are in its subdirectory `checkpoints`.
-        prepared: The experiment.
-        every: Rounds between two checkpoints; 0: none are written.
-    """
+    """Writes a checkpoint to `directory`/checkpoints after `every` rounds; 0 disables them."""
 
     def __init__(self, directory: Path, prepared: Prepared, every: int) -> None:
         self._directory = directory / "checkpoints"
@@ -139,11 +117,11 @@ class Checkpoints:
         self._saved = self._tried = 0  # the round of the last checkpoint, and of the last attempt
 
     def set_scales(self, prepared: Prepared) -> None:
-        """Record the experiment with the scales that devices have stated."""
+        """Record the experiment with the feature scales that devices have reported."""
         self._run["experiment"] = fixed_settings(prepared.experiment)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
-        """Whether to write one after so many rounds; the last one has all rounds."""
+        """Return True if a checkpoint is due after this number of rounds."""
         if not self._every:
             return False
         if at_the_end:
@@ -155,13 +133,9 @@ class Checkpoints:
         return {int(path.stem[-10:]) for path in list_checkpoints(self._directory)}
 
     def save(self, checkpoint: Checkpoint) -> Path:
-        """Write a checkpoint and keep the one before; returns its path.
-
-        Raises:
-            OSError: It could not be written; earlier ones stay.
-        """
+        """Write a checkpoint and return its path; of the earlier ones, only the newest is kept."""
         snapshot = checkpoint.snapshot
-        self._tried = snapshot.round  # a full disk is not tried again in the next round
+        self._tried = snapshot.round  # after a failure, wait a full interval before retrying
         header = {
             **self._run,
             "round": snapshot.round,
@@ -184,16 +158,10 @@ class Checkpoints:
 def find_checkpoint(
     directory: Path, prepared: Prepared, path: Path | None = None
 ) -> Checkpoint | None:
-    """The checkpoint from which a run continues; None if there is none.
-
-    Args:
-        directory: The run's results.
-        prepared: The experiment.
-        path: The checkpoint (default: the newest in the directory).
+    """Read the checkpoint at `path`, or by default the run's newest; None if there is none.
 
     Raises:
-        ConfigError: It is damaged, or of another experiment or other data; names an older one that
-            can be used.
+        ConfigError: The checkpoint is corrupt, or belongs to a different experiment or data set.
     """
     if path is None:
         present = list_checkpoints(directory / "checkpoints")
@@ -214,10 +182,9 @@ def find_checkpoint(
 
 
 def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | None) -> Prepared:
-    """The experiment with the scales of the run that it continues, if devices stated them.
+    """Restore the feature scales that devices reported to the run that is being resumed.
 
-    The model fits these only, also if the devices have other samples by now. The arguments are
-    those of `find_checkpoint`, which reports a checkpoint that cannot be used.
+    The model was trained with these scales, so they stay even if the devices' data has changed.
     """
     if open_columns(prepared.experiment.problem):
         for file in [path] if path else list_checkpoints(directory / "checkpoints"):
@@ -229,12 +196,12 @@ def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | Non
 
 
 def has_checkpoint(out: Path, rounds: int) -> bool:
-    """Whether the run in a directory can be resumed after so many rounds."""
+    """Return True if the run has a checkpoint after exactly this number of rounds."""
     return any(int(path.stem[-10:]) == rounds for path in list_checkpoints(out / "checkpoints"))
 
 
 def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
-    """The end of an error message about a checkpoint: which older one can be used."""
+    """A suffix for an error message that names a usable older checkpoint, if any."""
     for older in list_checkpoints(path.parent):
         if older.name < path.name:
             with suppress(ConfigError):
@@ -265,7 +232,7 @@ def _checksum(data: Data) -> int:
 
 
 def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
-    """The checkpoint, and the checksum of its run's data."""
+    """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
     _check_settings(header["experiment"], json.loads(json.dumps(fixed_settings(experiment))))
     for path_of_code, text_digest in _file_digests(experiment).items():

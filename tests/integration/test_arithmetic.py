@@ -131,9 +131,9 @@ def test_names_an_unlike_device_once(
     assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
         summary
     )
-    assert caplog.text.count("devices 3 compute other last bits: MKL") == 1
+    assert caplog.text.count("device 3: floating-point results differ") == 1
     assert "decoding takes relative differences of 3e-14 for rounding" in caplog.text
-    assert "devices 0, 1, 2 compute the same bits as the server" in caplog.text
+    assert "devices 0, 1, 2: floating-point results match" in caplog.text
 
 
 def test_a_device_that_reconnects_keeps_its_fingerprint(tmp_path: Path) -> None:

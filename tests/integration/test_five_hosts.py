@@ -120,9 +120,9 @@ def test_train_the_right_model_and_explain_every_delay(
     server.until_logged("round 3")
     for losses in range(1, LINK_LOSSES + 1):
         network.cut(2)
-        server.until_logged("devices 2 disconnected", losses)
+        server.until_logged("device 2 disconnected", losses)
         network.restore(2)
-        server.until_logged("devices 2 are ready", losses + 1)
+        server.until_logged("device 2 ready", losses + 1)
     first.terminate()
     first.wait(PATIENCE_S)
     rounds = len(read_rounds(out)) + 5
@@ -133,7 +133,7 @@ def test_train_the_right_model_and_explain_every_delay(
     model, right = np.load(out / "model.npy"), np.load(tmp_path / "faultless" / "model.npy")
     assert np.linalg.norm(model - right) < 1e-9 * np.linalg.norm(right)
     assert {device for record in read_rounds(out) for device in record["suspects"]} == {4}
-    assert "no reply in time from devices 2" in server.log()
+    assert "device 2 missed" in server.log()
     assert hosts[2].log().count("connection to the server lost") > LINK_LOSSES
     if platform.machine() == "x86_64":
-        assert "devices 0 compute other last bits" in server.log()
+        assert "device 0: floating-point results differ" in server.log()

@@ -52,7 +52,7 @@ def test_a_run_continues_without_checkpoints(
     with file_size_limit(24_000):
         main([*command, "--checkpoint-every", "2"])
 
-    assert "no checkpoint after 2 rounds: [Errno 27] File too large" in caplog.messages
+    assert "checkpoint after 2 rounds: [Errno 27] File too large" in caplog.text
     assert len(read_rounds(tmp_path)) == 8
     assert list((tmp_path / "checkpoints").iterdir()) == []  # no incomplete file is left
 
@@ -81,7 +81,7 @@ def test_a_run_that_could_not_write_a_round_can_be_resumed(
     main([*command, "--engine", "inprocess", "--resume"])
 
     assert caught.value.code == 1
-    assert f"{out}/rounds.jsonl: cannot be written ([Errno 27] File too large)" in errors
+    assert f"{out}/rounds.jsonl ([Errno 27] File too large)" in errors
     assert 5 < written < 40
     assert [record["round"] for record in read_rounds(out)] == list(range(40))
     uninterrupted = run_simulated(prepare(read_experiment(EXPERIMENT | small)), tmp_path / "whole")

@@ -55,11 +55,11 @@ ATTACKS = {
 }
 # The lines that the attacks of devices must leave in the log.
 REASONS = {
-    "burst": "cut off devices 7: too many stray messages",
+    "burst": "cut off device 7: too many stray messages",
     "too-large": "reply of device 8: a message of 32768 bytes: must be at most",
-    "too-large-for-grpc": "devices 9 disconnected",  # the reason is gRPC's, which tells the device
+    "too-large-for-grpc": "device 9 disconnected",  # the reason is gRPC's, which tells the device
     "endless-chunks": "reply of device 10: chunks of",
-    "never-reads": "no reply in time from devices 7, 8, 9, 10, 11",
+    "never-reads": "devices 7, 8, 9, 10, 11 missed",
 }
 
 

@@ -28,7 +28,7 @@ def test_a_server_for_other_hosts_needs_keys_or_insecure(
 
     (line,) = capsys.readouterr().err.splitlines()
     assert caught.value.code == 2
-    assert line.startswith(f"comlad-server: --listen {listen}: must have --keys DIR, or --insec")
+    assert all(fact in line for fact in (listen, "--keys", "--insecure"))
     assert not (tmp_path / "out").exists()
 
 

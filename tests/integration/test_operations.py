@@ -136,9 +136,7 @@ def test_only_a_watcher_s_key_allows_to_watch(
 ) -> None:
     with serving(SMALL, tmp_path, keys=keys) as server:
         watch(server.address, keys=keys, once=True)
-        with pytest.raises(
-            WatchError, match=r"PERMISSION_DENIED: .* device 3: must be a watcher's"
-        ):
+        with pytest.raises(WatchError, match=r"PERMISSION_DENIED: .* watcher's .* device 3"):
             watch(server.address, keys=keys / "device-3", once=True)
 
     assert capsys.readouterr().out.startswith("small: waiting, round 0 of 10; up 0 B, down 0 B")

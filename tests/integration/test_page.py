@@ -64,7 +64,7 @@ def test_shows_the_end_of_a_run_and_stays_as_a_file(tmp_path: Path) -> None:
     assert last["status"]["bytes"] == summary["bytes"]
     assert last["status"]["devices"][3]["peer"].startswith("ipv4:127.0.0.1:")
     assert "<!doctype html>" in (server.out / "page.html").read_text("utf-8")
-    assert "page" not in log.replace(f"page on {url}", "")
+    assert "dashboard" not in log.replace(f"dashboard on {url}", "")
 
 
 def test_ends_with_a_server_that_is_killed(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_a_run_continues_without_its_page(tmp_path: Path) -> None:
 
     with shown(SMALL, tmp_path) as (server, _):
         os.kill(page_process(server), signal.SIGKILL)
-        wait_until(lambda: server.says("the page failed, which does not matter"), "a warning")
+        wait_until(lambda: server.says("the dashboard failed"), "a warning")
         with devices(server.address, "0-3"):
             summary = server.finish()
 
@@ -101,7 +101,7 @@ def test_a_signal_to_all_processes_leaves_the_page(tmp_path: Path) -> None:
             _, log = server.end()
 
     assert "<!doctype html>" in (server.out / "page.html").read_text("utf-8")
-    assert "the page failed" not in log
+    assert "the dashboard failed" not in log
 
 
 def test_an_address_in_use_is_refused_before_the_run(tmp_path: Path) -> None:
@@ -111,5 +111,5 @@ def test_an_address_in_use_is_refused_before_the_run(tmp_path: Path) -> None:
             status, log = server.end()
 
     assert status == 2
-    assert f"--page {address}: the port is in use" in log
+    assert f"{address} (--page)" in log
     assert not server.out.exists()

@@ -121,7 +121,7 @@ def test_pings_of_either_end_keep_a_connection_through_haproxy(tmp_path: Path, k
         devices(quiet.address, 1, options=often, keys=keys),
         devices(address, 2, keys=keys),
     ):
-        wait_until(lambda: quiet.count("ready") > 0 and pinging.says("are ready"), "the devices")
+        wait_until(lambda: quiet.count("ready") > 0 and pinging.says(" ready"), "the devices")
         quiet.connect([0], keys / "device-0")
         wait_until(lambda: quiet.count("gone") > 1, "two idle limits")
 

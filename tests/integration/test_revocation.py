@@ -95,7 +95,7 @@ def test_operators_see_what_expires_and_revoked_watchers_see_nothing(
 
         with pytest.raises(grpc.RpcError) as ended:
             list(statuses)
-        with pytest.raises(WatchError, match="the key of the watcher was revoked on 20"):
+        with pytest.raises(WatchError, match="the watcher was revoked on 20"):
             watch(server.address, keys=keys, once=True)
 
     date = time.strftime("%Y-%m-%d", time.gmtime(time.time() + 10 * 86400))

@@ -30,7 +30,7 @@ def test_one_broadcast_waits_for_a_device_that_stops_reading(tmp_path: Path) -> 
         "problem": {"kind": "quadratic", "dimension": dimension},
         "compressor": {"kind": "random-sparsification", "keep": 0.01},
     }
-    late = "no reply in time from devices 3"
+    late = "device 3 missed"
     with attacked(tables, tmp_path, "0-2") as target:
         wait_until(lambda: target.server.rounds_closed() > 10, "some rounds")
         before, most, closed = target.memory(), 0, list[dict[str, Any]]()

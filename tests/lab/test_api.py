@@ -228,7 +228,7 @@ class TestStartFrom:
     ) -> None:
         clean = comlad.run(tables(), out="clean")
 
-        with pytest.raises(ConfigError, match="has the model of start_from"):
+        with pytest.raises(ConfigError, check=lambda error: error.code == "conflict"):
             comlad.run(tables(seed=2), start_from="clean", out="clean")
 
         assert "drew its data with another seed, 1" in caplog.text

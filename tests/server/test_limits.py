@@ -2,6 +2,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import Identity
 from comlad.errors import MessageError, Status
@@ -141,7 +142,7 @@ class TestRejectionBudget:
         budget.round_sent()
 
         budget.message_received(rejections=9)
-        with pytest.raises(MessageError, match="too many stray messages") as error:
+        with raises("unexpected", error=MessageError) as error:
             budget.message_received(rejections=1)
 
         assert error.value.status == Status.RESOURCE_EXHAUSTED
@@ -182,7 +183,7 @@ def test_a_key_has_four_calls_for_each_of_its_devices() -> None:
     for call in calls[:8]:
         call.__enter__()
 
-    with pytest.raises(MessageError, match=r"8 calls with the key of .* must be no more"):
+    with raises("unavailable", error=MessageError):
         calls[8].__enter__()
     calls[0].__exit__(None, None, None)
     with limit.count(key), limit.count(None):

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
+from expected_errors import raises
 
-from comlad.errors import ConfigError
 from comlad.runs import Traffic
 from comlad_server import _link
 from comlad_server._link import LinkCounter
@@ -108,7 +108,7 @@ class TestLinkCounter:
     def test_needs_linux(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sys, "platform", "darwin")
 
-        with pytest.raises(ConfigError, match=r"^--count-link: must be Linux .*found darwin"):
+        with raises("unavailable", "--count-link"):
             LinkCounter()
 
 

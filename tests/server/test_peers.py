@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import Identity
-from comlad.errors import ConfigError, MessageError, Status
+from comlad.errors import MessageError, Status
 from comlad_deploy.keys import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_server import _peers
@@ -77,7 +78,7 @@ def test_refuses_revoked_keys_from_the_start(own: Path) -> None:
 
     assert error is not None
     assert error.status is Status.PERMISSION_DENIED
-    assert str(error).startswith("the key of device 0 was revoked on 20")
+    assert str(error).startswith("the certificate of device 0 was revoked on 20")
     assert refusal(peers, own / "device-1") is None
 
 
@@ -181,7 +182,7 @@ def test_keeps_its_list_if_the_new_one_is_wrong(
 def test_refuses_to_start_with_an_invalid_list(own: Path) -> None:
     (own / "server" / "crl.pem").write_text("-----BEGIN X509 CRL-----\n")
 
-    with pytest.raises(ConfigError, match=r"server/crl.pem must be a certificate revocation list"):
+    with raises("unreadable", "--keys"):
         Peers(own)
 
 

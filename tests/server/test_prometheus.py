@@ -5,10 +5,10 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
+from expected_errors import raises
 from prometheus_client import start_http_server
 from run_events import CLAIMED, experiment_of, round_event, scraped
 
-from comlad.errors import ConfigError
 from comlad_server.operations import _prometheus
 from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
@@ -84,14 +84,14 @@ def test_a_port_in_use_is_an_error() -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
 
-        with pytest.raises(ConfigError, match=f"--metrics {address}: the port is in use"):
+        with raises("unavailable", "--metrics"):
             with serve_metrics(address, StatusTracker(experiment_of(1)), lambda: True):
                 pass
 
 
 @pytest.mark.parametrize("address", ["", "9090", "localhost:x", "localhost:99999"])
 def test_an_invalid_address_is_an_error(address: str) -> None:
-    with pytest.raises(ConfigError, match=r"--metrics .*: must be HOST:PORT"):
+    with raises("invalid-value", "--metrics"):
         with serve_metrics(address, StatusTracker(experiment_of(1)), lambda: True):
             pass
 

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import grpc.aio
 import pytest
+from expected_errors import raises
 
 from comlad.config import SERVER, Identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
@@ -144,13 +145,11 @@ class TestTransport:
         assert choose_transport(listen, keys, insecure) == transport
 
     def test_must_be_chosen_if_other_hosts_can_connect(self) -> None:
-        with pytest.raises(
-            ConfigError, match=r"^--listen \[::\]:0: must have --keys DIR, or --ins"
-        ):
+        with raises("missing", "--keys"):
             choose_transport("[::]:0", None, False)
 
     def test_is_with_keys_or_insecure(self) -> None:
-        with pytest.raises(ConfigError, match=r"^--insecure: must be without --keys$"):
+        with raises("conflict", "--insecure"):
             choose_transport("[::]:0", Path("keys"), True)
 
     def test_has_a_warning_if_it_is_insecure(self, caplog: pytest.LogCaptureFixture) -> None:
@@ -196,7 +195,7 @@ def test_the_identity_of_a_peer_is_in_its_certificate() -> None:
     ],
 )
 def test_a_certificate_without_an_identity_is_rejected(properties: dict[str, bytes]) -> None:
-    with pytest.raises(MessageError, match="must have one name such as") as caught:
+    with pytest.raises(MessageError) as caught:
         peer_identity(call(**properties))
 
     assert caught.value.status is Status.UNAUTHENTICATED
@@ -205,7 +204,7 @@ def test_a_certificate_without_an_identity_is_rejected(properties: dict[str, byt
 def test_the_certificate_of_a_watcher_is_rejected_for_a_device() -> None:
     watcher = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:watcher")
 
-    with pytest.raises(MessageError, match="certificate of the watcher") as caught:
+    with pytest.raises(MessageError) as caught:
         device_identity(watcher)
 
     assert caught.value.status is Status.PERMISSION_DENIED

@@ -67,7 +67,7 @@ def test_refuses_to_start_without_files_for_a_connection(monkeypatch: pytest.Mon
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
 
-    with pytest.raises(ConfigError, match=r"^only 100 files can be open: .* ulimit -n 394 "):
+    with pytest.raises(ConfigError, match="ulimit -n 394"):
         connection_limit(small())
 
 

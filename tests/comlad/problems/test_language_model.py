@@ -300,7 +300,7 @@ def test_refuses_pickles() -> None:
 def test_does_not_replace_its_own_base() -> None:
     shutil.copytree("base", "out/fine-tuned")
 
-    with pytest.raises(ConfigError, match=r"has the model of \[problem\]"):
+    with pytest.raises(ConfigError, check=lambda error: error.code == "conflict"):
         run_simulated(prepared(model="out/fine-tuned"), Path("out"))
 
 

@@ -34,7 +34,7 @@ def test_describes_a_run_in_one_line() -> None:
 def test_says_why_a_run_is_waiting() -> None:
     line = status_line(status_after(3, {"event": "waiting", "devices": [0, 2]}))
 
-    assert line.endswith("0 of 3 devices connected; waits for devices 0, 2")
+    assert line.endswith("0 of 3 devices connected; waiting for devices 0, 2")
 
 
 def test_prints_a_line_for_each_new_state_but_not_for_each_round(
