@@ -1,4 +1,4 @@
-"""Reports on samples that devices hold out of their own: `comlad-device --report`."""
+"""`comlad-device --report`: evaluate the model on the devices' local held-out samples."""
 
 import asyncio
 from collections.abc import Mapping
@@ -14,13 +14,9 @@ from comlad.wire import Welcome, encode_report
 
 
 class Reporter:
-    """Evaluates models in a thread, so that no reply waits for it.
+    """Evaluates models in a thread, so that replies are not delayed.
 
-    A model is left out if the one before is still being evaluated.
-
-    Args:
-        welcome: The experiment.
-        held_out: The samples of each device, from `hold_out`.
+    A model is skipped if the previous one is still being evaluated.
     """
 
     def __init__(self, welcome: Welcome, held_out: Mapping[int, Arrays]) -> None:
@@ -37,13 +33,13 @@ class Reporter:
         self._evaluation: asyncio.Task[bytes] | None = None
 
     def start(self, assignment: Assignment) -> None:
-        """Start to evaluate the model of a round if that is due."""
+        """Start evaluating the round's model if an evaluation is due."""
         if self._evaluation is None and assignment.round % self._every == 0:
             work = asyncio.to_thread(self._evaluate, assignment.round, assignment.model)
             self._evaluation = asyncio.create_task(work)
 
     def take(self) -> list[bytes]:
-        """The Report on the last model, once, as soon as it is ready."""
+        """Return the encoded Report once it is ready, and an empty list otherwise."""
         if self._evaluation is None or not self._evaluation.done():
             return []
         evaluation, self._evaluation = self._evaluation, None

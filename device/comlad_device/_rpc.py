@@ -1,4 +1,4 @@
-"""gRPC calls of a device process: the stream of rounds, and downloads."""
+"""A device process's gRPC calls: the training stream and the downloads."""
 
 import asyncio
 import logging
@@ -20,20 +20,16 @@ logger = logging.getLogger(__name__)
 _Call = grpc.aio.StreamStreamCall[bytes, bytes]
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
 
-# After a write has failed: how long to wait for the status that the server sent.
+# How long to wait for the server's status after a write has failed.
 _STATUS_POLLS, _STATUS_POLL_S = 50, 0.01
 
 
 class TrainStream:
-    """The Train call of a device process, a context in which errors have the server's status.
-
-    Raises:
-        AioRpcError: `read` after the last message, or another call after the stream has ended.
-    """
+    """The Train stream, as a context that raises the server's status if the stream ends."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._call: _Call = channel.stream_stream(f"/{_SERVICE}/Train")()
-        # Unlike `self._call.read`, it still returns the last messages after a write has failed.
+        # Unlike `self._call.read`, iteration still returns the last messages after a write has failed.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
         self._ahead: asyncio.Future[bytes] | None = None
         self._status: tuple[grpc.StatusCode, str] | None = None
@@ -53,7 +49,7 @@ class TrainStream:
             self._call.cancel()
 
     async def write(self, messages: Iterable[bytes]) -> None:
-        """Send messages. If the stream has ended, nothing is sent, and `read` says why."""
+        """Send messages. If the stream has ended, nothing is sent, and `read` raises the error."""
         try:
             for message in messages:
                 await self._call.write(message)
@@ -61,12 +57,11 @@ class TrainStream:
             logger.debug("a message was not sent: %s", error)
 
     def read(self) -> Awaitable[bytes]:
-        """Read the next message."""
         ahead, self._ahead = self._ahead, None
         return ahead or anext(self._messages)
 
     async def is_read_ahead(self, timeout_s: float) -> bool:
-        """Whether the next message arrives within this time; `read` returns it nevertheless."""
+        """Return True if a message arrives within the timeout. It is left for `read`."""
         self._ahead = self._ahead or asyncio.ensure_future(anext(self._messages))
         await asyncio.wait([self._ahead], timeout=timeout_s)
         return self._ahead.done()
@@ -76,10 +71,7 @@ class TrainStream:
         await self._call.code()
 
     def _save_status(self, _: Any) -> None:
-        """Save the server's status at once.
-
-        grpc.aio replaces it by INTERNAL if a write fails afterwards.
-        """
+        """Save the server's status before a failed write makes gRPC replace it with INTERNAL."""
         code, details = _result_now(self._call.code()), _result_now(self._call.details()) or ""
         if code is not None and (code != grpc.StatusCode.INTERNAL or is_error_page(details)):
             self._status = code, details
@@ -99,7 +91,7 @@ class TrainStream:
 
 
 def _result_now(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """The result of a coroutine if it returns without waiting, else None."""
+    """Return a coroutine's result if it completes without suspending, and None otherwise."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -113,7 +105,7 @@ class RoundClosedError(Exception):
 
 
 async def fetch_dataset(channel: grpc.aio.Channel, welcome: Welcome) -> bytes:
-    """Fetch the serialised dataset; MessageError if it is longer than announced."""
+    """Download the serialized dataset; raise MessageError if it is larger than announced."""
     request = pb.FetchDatasetRequest(sha256=welcome.dataset_sha256, token=welcome.token)
     limit = welcome.dataset_bytes
     return await _fetch(channel, "FetchDataset", request, pb.FetchDatasetResponse, limit)
@@ -127,7 +119,7 @@ async def fetch_estimator_state(
     Raises:
         RoundClosedError: The assignment's round is closed.
         AioRpcError: The server refused.
-        MessageError: The data do not fit the estimator.
+        MessageError: The state does not match the estimator.
     """
     estimator, width = group.estimator, group.coding.width(group.objective.dimension)
     request = pb.FetchEstimatorStateRequest(
@@ -145,7 +137,9 @@ async def fetch_estimator_state(
         server_state = decode_estimator_state(data, width, group.dtype)
         return estimator.recover(server_state, assignment.model)
     except KeyError as error:
-        raise MessageError(f"an estimator state without {error}") from error
+        raise MessageError(
+            f"the estimator state lacks the vector {error}", code="missing"
+        ) from error
 
 
 async def _fetch(
@@ -159,5 +153,5 @@ async def _fetch(
     async for message in call(request):
         data += message.chunk
         if len(data) > limit:
-            raise MessageError(f"more than {limit} bytes from {method}: must be no more")
+            raise MessageError(f"{method} returned more than {limit} bytes", code="wrong-size")
     return bytes(data)

@@ -1,8 +1,8 @@
-"""The states of a process's devices on the disk, from which it continues after a restart.
+"""Save the devices' states to disk, so that a restarted process can continue.
 
-Each vector is a file that is written once. `history.json` names those of each state, and is
-replaced when they are complete, before the reply is sent. Large vectors are then mapped from their
-files, so that the states of earlier rounds take no memory.
+Each vector is written once, to its own file. `history.json` lists the files of each state, and is
+replaced after they are complete and before the reply is sent. Large vectors are then memory-mapped,
+so the states of earlier rounds use no memory.
 """
 
 import fcntl
@@ -31,47 +31,41 @@ _MAPPED_BYTES = 2**22
 
 
 def default_directory() -> Path:
-    """The place for a program's state in the XDG Base Directory Specification."""
+    """The state directory defined by the XDG Base Directory Specification."""
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
 
 
 class StateFiles:
-    """Reads and writes a `StateHistory`; if the disk fails, it warns and the run goes on.
+    """Saves and loads a `StateHistory`. If a write fails, it logs a warning and the run continues.
 
-    Args:
-        parent: The directory of --state.
-        run: Describes the run and the devices; others have another subdirectory.
-
-    Raises:
-        ConfigError: Another process uses the subdirectory.
-        OSError: It cannot be made.
+    `run` identifies the run and the devices, and selects a locked subdirectory of `parent`.
     """
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)  # moments tell of private data
+        self.directory.mkdir(0o700, parents=True, exist_ok=True)  # states can leak private data
         self._handle = os.open(self.directory, os.O_RDONLY)
         try:
             fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             self.close()
-            reason = "another process has these devices' state there; must be another directory"
-            raise ConfigError(f"--state {parent}: {reason}") from error
-        self._vectors: dict[str, NDArray[Any]] = {}  # by the name of the file
-        self._names: dict[int, str] = {}  # by the id of such a vector
+            message = f"another process keeps these devices' state in {parent}; change --state"
+            raise ConfigError(message, key="--state", code="unavailable") from error
+        self._vectors: dict[str, NDArray[Any]] = {}  # by file name
+        self._names: dict[int, str] = {}  # file names, by id() of the vector
         self._has_failed = False
 
     def load(self) -> StateHistory:
-        """The history that was saved last; an empty one if there is none, or it is damaged."""
+        """Load the saved history; return an empty one if it is missing or corrupt."""
         if (path := self.directory / _INDEX).exists():
             try:
                 return StateHistory.from_json(json.loads(path.read_bytes()), self._read)
             except (OSError, ValueError, KeyError, TypeError, EOFError) as error:
-                logger.warning("the state in %s is damaged and not used: %s", self.directory, error)
+                logger.warning("ignoring the damaged state in %s: %s", self.directory, error)
         return StateHistory()
 
     def stored(self, before: DeviceStates, after: DeviceStates) -> DeviceStates:
-        """Write the states that a round has changed; returns `after` with the written vectors."""
+        """Write the states that a round changed, and return `after` backed by the files."""
 
         def written(vectors: StateVectors) -> StateVectors:
             return {name: self._read(self._write(vector)) for name, vector in vectors.items()}
@@ -87,7 +81,7 @@ class StateFiles:
         return states
 
     def save(self, history: StateHistory) -> None:
-        """Write a history, and delete the vectors that it no longer has."""
+        """Write a history, and delete the vectors that it no longer refers to."""
         used = {_INDEX}
 
         def name_of(vector: NDArray[Any]) -> str:
@@ -105,7 +99,7 @@ class StateFiles:
             if not self._has_failed:
                 warn_of_no_state(error)
             self._has_failed = True
-            used.clear()  # an older history may have rounds that the server has since repeated
+            used.clear()  # an older history may contain rounds that the server has since repeated
         self._vectors = {name: each for name, each in self._vectors.items() if name in used}
         self._names = {id(vector): name for name, vector in self._vectors.items()}
         with suppress(OSError):
@@ -114,7 +108,6 @@ class StateFiles:
                     path.unlink()
 
     def delete(self) -> None:
-        """Delete all files."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def close(self) -> None:
@@ -122,7 +115,7 @@ class StateFiles:
         os.close(self._handle)
 
     def _write(self, vector: NDArray[Any]) -> str:
-        """The name of a vector's file, which is written unless it exists."""
+        """Write a vector unless it is already saved, and return its file name."""
         if (name := self._names.get(id(vector))) is None:
             with self._new_file(name := f"{os.urandom(16).hex()}.npy") as file:
                 np.save(file, vector, allow_pickle=False)
@@ -144,5 +137,5 @@ class StateFiles:
 
 
 def warn_of_no_state(error: Exception) -> None:
-    """Log that the state is in memory only."""
+    """Warn that the state is kept only in memory."""
     logger.warning("a restart would lose the devices' state (%s); see --state", error)

@@ -179,12 +179,12 @@ def test_does_not_reply_if_the_round_is_closed() -> None:
 @pytest.mark.parametrize(
     ("copy", "error"),
     [
-        ({}, "an estimator state without 'estimate'"),
+        ({}, "'estimate'"),
         ({"estimate": np.ones(5)}, "state vector 'estimate': must be 6 finite float64"),
         ({"estimate": np.full(6, np.nan)}, "state vector 'estimate': must be 6 finite"),
         (
             {"estimate": np.ones(60)},
-            "more than 304 bytes from FetchEstimatorState: must be no more",
+            "more than 304 bytes",
         ),
     ],
     ids=["nothing", "too short", "not finite", "too long"],
