@@ -1,1 +1,1 @@
-"""Benchmarks. They compare speeds within one run, since absolute numbers depend on the machine."""
+"""Benchmarks. Absolute times depend on the machine, so most are also given as ratios."""

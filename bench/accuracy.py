@@ -1,7 +1,7 @@
 """Run the study byzfl.toml with comlad and with ByzFL, and print the table of docs/conventions.md.
 
-The labels of rules and attacks are ByzFL's class names. ByzFL splits the samples and draws the
-minibatches itself, so that only the test set of a seed is the same.
+Aggregators and attacks are labelled with ByzFL's class names. ByzFL splits the samples and draws
+the minibatches itself, so the two libraries share only the test set.
 """
 
 from importlib import import_module
@@ -31,15 +31,15 @@ def main() -> None:
     assert results is not None
     rows = []
     for variant in study.variants():
-        _, rule, attack = labels = tuple(variant.labels.values())
+        _, aggregator, attack = labels = tuple(variant.labels.values())
         ours = 100 * results.each("accuracy")[labels]
-        theirs = [100 * _accuracy(variant.tables, rule, attack, seed) for seed in study.seeds]
+        theirs = [100 * _accuracy(variant.tables, aggregator, attack, seed) for seed in study.seeds]
         cells = [f"{np.mean(x):.1f} ± {sem(x):.1f}" for x in (theirs, ours, ours - theirs)]
         rows.append([*labels, *cells])
     print(Table([*study.axes, "ByzFL", "comlad", "difference"], rows, 3).to_markdown())
 
 
-def _accuracy(tables: Any, rule: str, attack: str, seed: int) -> float:
+def _accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
     """ByzFL's final test accuracy."""
     experiment = read_experiment(tables)
     f, data = experiment.devices.byzantine_count, experiment.problem.load(1, seed)
@@ -60,7 +60,7 @@ def _accuracy(tables: Any, rule: str, attack: str, seed: int) -> float:
         "test_loader": DataLoader(_dataset(data.held_out), 128),
         **tables["step"],
     }
-    training = Training(distributor.split_data(), rule, attack, f, settings)
+    training = Training(distributor.split_data(), aggregator, attack, f, settings)
     for _ in range(experiment.rounds):
         training.run_round()
     return float(training.server.compute_test_accuracy())

@@ -1,4 +1,4 @@
-"""Speed of every aggregator and pre-aggregator, compared with byzfl's numpy version."""
+"""The speed of every aggregator and pre-aggregator, compared with ByzFL's numpy versions."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -10,25 +10,23 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from bench.byzfl import load_byzfl
-from bench.page import Cell, Topic
+from bench.page import Cell, Section
 from bench.timing import median_seconds
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 
-__all__ = ["measure"]
-
-_COUNT, _BYZANTINE, _DIMENSION = 20, 4, 10**5
+_COUNT, _F, _DIMENSION = 20, 4, 10**5
 
 _TEXT = f"""\
-{_COUNT} vectors of {_DIMENSION:,} float64 numbers, f = {_BYZANTINE}; CPU time. Speeds are
-relative to reading all vectors once, and to the same rule in numpy by byzfl 0.0.11 if that has
-it."""
+CPU time to aggregate {_COUNT} vectors of {_DIMENSION:,} float64 values with f = {_F}. The
+speedups compare this time with summing all values once, and with the numpy implementation in ByzFL
+0.0.11 where there is one. Above 1, comlad is faster."""
 
-# Rules of comlad and the equivalent ones of byzfl, if any; ... stands for f.
-_RULES: tuple[tuple[dict[str, Any], str, dict[str, Any]], ...] = (
+# Each aggregator's settings, and ByzFL's equivalent class and parameters, if any.
+_CASES: tuple[tuple[dict[str, Any], str, dict[str, Any]], ...] = (
     ({"kind": "mean"}, "Average", {}),
     ({"kind": "median"}, "Median", {}),
-    ({"kind": "trimmed-mean"}, "TrMean", {"f": ...}),
-    ({"kind": "meamed"}, "Meamed", {"f": ...}),
+    ({"kind": "trimmed-mean"}, "TrMean", {"f": _F}),
+    ({"kind": "meamed"}, "Meamed", {"f": _F}),
     ({"kind": "phocas"}, "", {}),
     (
         {"kind": "geometric-median", "iterations": 3, "smoothing": 0.1, "start": "zero"},
@@ -36,14 +34,14 @@ _RULES: tuple[tuple[dict[str, Any], str, dict[str, Any]], ...] = (
         {"nu": 0.1, "T": 3},
     ),
     ({"kind": "geometric-median"}, "", {}),
-    ({"kind": "krum", "neighbors": "n-f-1"}, "Krum", {"f": ...}),
-    ({"kind": "multi-krum", "neighbors": "n-f-1"}, "MultiKrum", {"f": ...}),
+    ({"kind": "krum", "neighbors": "n-f-1"}, "Krum", {"f": _F}),
+    ({"kind": "multi-krum", "neighbors": "n-f-1"}, "MultiKrum", {"f": _F}),
     ({"kind": "bulyan"}, "", {}),
-    ({"kind": "mda"}, "MDA", {"f": ...}),
+    ({"kind": "mda"}, "MDA", {"f": _F}),
     ({"kind": "mda", "exact": False}, "", {}),
-    ({"kind": "smea"}, "", {}),  # byzfl copies each of 4845 subsets
-    ({"kind": "caf"}, "CAF", {"f": ...}),
-    ({"kind": "monna", "trusted": 0}, "MoNNA", {"f": ..., "idx": 0}),
+    ({"kind": "smea"}, "", {}),  # ByzFL's is too slow: it copies each of 4845 subsets
+    ({"kind": "caf"}, "CAF", {"f": _F}),
+    ({"kind": "monna", "trusted": 0}, "MoNNA", {"f": _F, "idx": 0}),
     (
         {"kind": "centered-clipping", "radius": 100.0, "iterations": 1},
         "CenteredClipping",
@@ -52,33 +50,32 @@ _RULES: tuple[tuple[dict[str, Any], str, dict[str, Any]], ...] = (
     ({"kind": "faba"}, "", {}),
     ({"kind": "maximum-correntropy"}, "", {}),
     ({"kind": "norm-thresholding"}, "", {}),
-    ({"kind": "nnm"}, "NNM", {"f": ...}),
+    ({"kind": "nnm"}, "NNM", {"f": _F}),
     ({"kind": "bucketing", "size": 2}, "Bucketing", {"s": 2}),
     ({"kind": "clipping", "limit": 2.0}, "Clipping", {"c": 2.0}),
-    ({"kind": "arc"}, "ARC", {"f": ...}),
+    ({"kind": "arc"}, "ARC", {"f": _F}),
 )
-# Rules of byzfl that overwrite their input; their time includes a copy, since comlad keeps it.
+# These ByzFL classes overwrite their input. Their time includes a copy, because comlad does not.
 _OVERWRITE = {"Clipping", "ARC"}
 
-_Rule = Callable[[NDArray[Any]], Any]
+_Aggregator = Callable[[NDArray[Any]], Any]
 
 
-def measure(quick: bool) -> Topic:
-    """Time all rules on the same random vectors."""
+def measure(quick: bool) -> Section:
+    """Time all aggregators on the same random vectors."""
     vectors = np.random.default_rng(0).standard_normal((_COUNT, _DIMENSION))
     has_byzfl = find_spec("byzfl") is not None
     rows: list[Sequence[Cell]] = []
     with threadpool_limits(1):
-        for table, name, parameters in _RULES:
-            rules: list[_Rule] = [np.sum, _comlad_rule(table)]
+        for table, name, parameters in _CASES:
+            functions: list[_Aggregator] = [np.sum, _comlad(table)]
             if has_byzfl and name:
-                rules.append(_byzfl_rule(name, parameters))
-            programs = [partial(rule, vectors) for rule in rules]
+                functions.append(_byzfl(name, parameters))
+            programs = [partial(function, vectors) for function in functions]
             reading, own, *others = median_seconds(programs, 3 if quick else 7)
-            beside_byzfl = others[0] / own if others else ""
-            rows.append((_label(table), 1e3 * own, reading / own, beside_byzfl))
-    text = _TEXT if has_byzfl else f"{_TEXT} byzfl was not installed."
-    return Topic("Aggregation rules", text, ("", "ms", "reading", "byzfl"), rows)
+            speedup = others[0] / own if others else ""
+            rows.append((_label(table), 1e3 * own, reading / own, speedup))
+    return Section("Aggregators", _TEXT, ("", "ms", "speedup vs. sum", "speedup vs. ByzFL"), rows)
 
 
 def _label(table: dict[str, Any]) -> str:
@@ -86,18 +83,13 @@ def _label(table: dict[str, Any]) -> str:
     return ", ".join([f"`{kind[1]}`", *(f"{key} = {value}" for key, value in options)])
 
 
-def _comlad_rule(table: dict[str, Any]) -> _Rule:
+def _comlad(table: dict[str, Any]) -> _Aggregator:
     family = AGGREGATORS if table["kind"] in AGGREGATORS.builtin else PREAGGREGATORS
-    rule, devices = family.read(table), tuple(range(_COUNT))
-    return lambda vectors: rule(vectors, Context(_BYZANTINE, np.random.default_rng(0), devices))
+    function, devices = family.read(table), tuple(range(_COUNT))
+    return lambda vectors: function(vectors, Context(_F, np.random.default_rng(0), devices))
 
 
-def _byzfl_rule(name: str, parameters: dict[str, Any]) -> _Rule:
+def _byzfl(name: str, parameters: dict[str, Any]) -> _Aggregator:
     kind = next(getattr(module, name) for module in load_byzfl() if hasattr(module, name))
-    given = {key: _BYZANTINE if value is ... else value for key, value in parameters.items()}
-
-    def call(vectors: NDArray[np.floating]) -> object:
-        # A new object for each call: one rule keeps state between calls.
-        return kind(**given)(vectors.copy() if name in _OVERWRITE else vectors)
-
-    return call
+    # Create a new object for each call, because CenteredClipping keeps state.
+    return lambda vectors: kind(**parameters)(vectors.copy() if name in _OVERWRITE else vectors)

@@ -1,107 +1,73 @@
-"""The time of runs with and without audits, and the rounds until all Byzantine devices are out.
+"""The time overhead of audits. `python -m bench.audits` prints how soon they catch attackers."""
 
-python -m bench.audits [digits | cnn | rounds]    # default: digits and cnn
-"""
-
-import sys
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from statistics import median
-from tempfile import TemporaryDirectory
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 from numpy.random import Generator
 
-from bench.page import Cell, Topic
+import comlad
+from bench.cluster import run
+from bench.page import Section
 from comlad.audit import Draw, expected_rounds
-from comlad.experiment import Audit, prepare, read_experiment
-from comlad_lab.run import Engine, run_prepared
+from comlad.experiment import Audit
+from comlad.process.allocator import keep_freed_memory
 
-__all__ = ["measure", "rounds_until_all_are_out"]
-
-# Nobody attacks: a run is faster once devices are out. Both sides have the same rule and tasks.
-_COMMON: dict[str, Any] = {
+# Nobody attacks, because excluding devices would make the audited run faster.
+_DIGITS: dict[str, Any] = {
+    "rounds": 400,
+    "devices": {"count": 10, "tolerate": 3},
+    "problem": {"kind": "softmax-regression"},
     "coding": {"tasks": "redrawn"},
     "compressor": {"kind": "random-sparsification", "keep": 0.3},
     "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]},
     "step": {"learning_rate": 0.1},
 }
-# The tables, the devices in a process, and the number of pairs of runs.
-_SETTINGS: dict[str, tuple[dict[str, Any], int, int]] = {
-    "digits": (
-        {
-            "rounds": 400,
-            "devices": {"count": 10, "tolerate": 3},
-            "problem": {"kind": "softmax-regression"},
-        },
-        1,
-        2,
-    ),
-    "cnn": (
-        {
-            "rounds": 60,
-            "devices": {"count": 13, "tolerate": 3},
-            "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
-            "sampling": {"batch_size": 25},
-        },
-        7,
-        2,
-    ),
+_CNN = _DIGITS | {
+    "rounds": 60,
+    "devices": {"count": 13, "tolerate": 3},
+    "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
+    "sampling": {"batch_size": 25},
 }
-_TRIALS = 400
 _TEXT = """\
-Milliseconds a round without and with [audits](audits.md), one a round and those at the end: softmax
-regression on the digits with 10 devices and 400 rounds, and a CNN with 13 devices and 60 rounds.
-The ratio is the median over pairs of runs, and so need not be that of the two medians."""
+The cost of [audits](audits.md), with one audit per round plus the extra audits at the end of a run.
+Softmax regression on the digits runs for 400 rounds with 10 devices, and a CNN for 60 rounds with
+13 devices. Each time is the mean of two runs."""
 
 
-def measure(quick: bool, names: Sequence[str] = ()) -> Topic:
-    """Measure some settings; by default both, or only the digits if it is to be quick."""
-    names = names or (["digits"] if quick else list(_SETTINGS))
-    rows = [row for name in names for row in _time_ratios(name)]
-    return Topic("Audits", _TEXT, ("", "without, ms", "with, ms", "ratio", "its range"), rows)
-
-
-def _time_ratios(name: str) -> Iterator[tuple[Cell, ...]]:
-    """A row for each engine, from runs with and without audits in turns."""
-    tables, per_process, pairs = _SETTINGS[name]
-    sides = [
-        prepare(read_experiment(_COMMON | tables | more))
-        for more in ({}, {"audit": {"per_round": 1}})
-    ]
-    engines: tuple[Engine, ...] = ("inprocess", "processes")
-    for engine in engines:
-        seconds = np.zeros((pairs, 2))
-        for pair in range(pairs):
-            for side in (pair % 2, 1 - pair % 2):
-                with TemporaryDirectory() as out:
-                    summary = run_prepared(
-                        sides[side], Path(out), engine, per_process, lambda _: None
-                    )
-                seconds[pair, side] = summary["wall_seconds"]
-        without, audited = 1000 * np.median(seconds, axis=0) / tables["rounds"]
-        ratios = seconds[:, 1] / seconds[:, 0]
-        spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
-        yield f"{name}, {engine}", float(without), float(audited), float(median(ratios)), spread
+def measure(quick: bool) -> Section:
+    """Time both engines with and without audits."""
+    keep_freed_memory()  # as in `comlad run`
+    rows = []
+    for name, tables, per_process in [("digits", _DIGITS, 1), ("cnn", _CNN, 7)][
+        : 1 if quick else 2
+    ]:
+        for engine in ("inprocess", "processes"):
+            milliseconds = [0.0, 0.0]
+            for audited in (False, True, True, False):
+                each = tables | ({"audit": {"per_round": 1}} if audited else {})
+                in_process = engine == "inprocess"
+                summary = comlad.run(each).summary if in_process else run(each, per_process)
+                milliseconds[audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
+            rows.append((f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]))
+    columns = ("", "ms per round without", "ms per round with", "ratio")
+    return Section("Audits", _TEXT, columns, rows)
 
 
 def rounds_until_all_are_out(
     devices: int, byzantine: int, share: float, rng: Generator, distance: float | None = None
 ) -> int:
-    """Count rounds with the server's own draw, if each audit of an attack finds it.
+    """Simulate the server's audit sampling, assuming that every audited attack is detected.
 
     Args:
-        devices: n.
-        byzantine: l.
         share: The probability that a Byzantine device attacks in a round.
-        rng: For attacks and audits.
-        distance: Of an attack from the aggregate, if honest replies have 1; None: uniform draws.
+        distance: An attack's distance from the aggregate, where honest updates have distance 1.
+            None samples uniformly.
     """
     table, rounds = Audit(1, closing=0, by_distance=0.0 if distance is None else 0.5), 0
     while byzantine:
         rounds += 1
-        if attacks := rng.binomial(byzantine, share):  # by the devices with the first ids
+        if attacks := rng.binomial(byzantine, share):  # the attackers have the lowest IDs
             distances = dict(enumerate([distance or 0.0] * attacks + [1.0] * (devices - attacks)))
             if Draw(table, 1, rng).devices(distances, distances)[0] < attacks:
                 devices, byzantine = devices - 1, byzantine - 1
@@ -112,7 +78,7 @@ def rounds_table() -> Iterator[str]:
     """The lines of the table in docs/audits.md."""
     yield "| Byzantine | attack in | formula | uniform draws | far attack | near attack |"
     yield "|---|---|---|---|---|---|"
-    for n, byzantine, trials in ((10, 3, _TRIALS), (100, 20, _TRIALS // 10)):
+    for n, byzantine, trials in ((10, 3, 400), (100, 20, 40)):
         for share in (1, 0.1, 0.01):
             cells = [f"{byzantine} of {n}", f"{100 * share:.0f} % of the rounds"]
             cells.append(f"{expected_rounds(n, byzantine, share):,.0f}")
@@ -128,7 +94,4 @@ def rounds_table() -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["rounds"]:
-        print(*rounds_table(), sep="\n")
-    else:
-        print(measure(quick=False, names=sys.argv[1:]))
+    print(*rounds_table(), sep="\n")

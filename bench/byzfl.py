@@ -1,4 +1,4 @@
-"""The aggregators and the training loop of byzfl 0.0.11, from the dependency group `byzfl`."""
+"""The aggregators and the training loop of ByzFL 0.0.11 (dependency group `byzfl`)."""
 
 import sys
 from importlib import import_module
@@ -6,14 +6,9 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
 from typing import Any
 
-__all__ = ["Training", "load_byzfl"]
-
 
 def load_byzfl() -> tuple[Any, Any]:
-    """Import byzfl's modules of aggregators and of pre-aggregators.
-
-    Importing byzfl itself would also import its benchmark, which needs torchvision.
-    """
+    """Import ByzFL's aggregator modules without its `__init__`, which needs torchvision."""
     spec = find_spec("byzfl")
     if spec is None:
         raise SystemExit("byzfl is not installed: pip install --group byzfl")
@@ -27,21 +22,21 @@ def load_byzfl() -> tuple[Any, Any]:
 
 
 class Training:
-    """ByzFL's clients, server and attacker, as in byzfl/benchmark/train.py; after `load_byzfl`.
+    """ByzFL's clients, server and attacker, as in its train.py. Call `load_byzfl` first.
 
     Args:
         loaders: The minibatches of each honest client.
-        rule: ByzFL's class names, such as "NNM + TrMean".
-        attack: Its class name.
-        f: The number of Byzantine clients.
-        settings: The parameters of its Client and Server that have no default here.
+        pipeline: ByzFL's class names, such as "NNM + TrMean".
+        settings: Additional parameters for ByzFL's Client and Server.
     """
 
     def __init__(
-        self, loaders: list[Any], rule: str, attack: str, f: int, settings: dict[str, Any]
+        self, loaders: list[Any], pipeline: str, attack: str, f: int, settings: dict[str, Any]
     ) -> None:
         byzfl = import_module("byzfl.fed_framework")
-        *before, aggregator = ({"name": name, "parameters": {"f": f}} for name in rule.split(" + "))
+        *before, aggregator = (
+            {"name": name, "parameters": {"f": f}} for name in pipeline.split(" + ")
+        )
         settings = {
             "device": "cpu",
             "optimizer_name": "SGD",

@@ -1,4 +1,4 @@
-"""Runs with device processes whose server is watched from outside."""
+"""Run an experiment with device processes, and monitor the server's memory and CPU time."""
 
 import asyncio
 import json
@@ -13,42 +13,34 @@ import psutil
 from comlad.experiment import prepare, read_experiment
 from comlad_deploy.processes import run_processes
 
-__all__ = ["WatchedServer", "round_seconds", "run"]
-
 
 class WatchedServer:
-    """The server of a run, known from its events.
+    """Measurements of a server process, updated on each of its events.
 
     Attributes:
-        address: HOST:PORT; empty before it listens.
-        closed: The number of closed rounds at its latest event.
-        idle_memory: Resident bytes before the first device connected.
-        memory: Resident bytes at the latest event.
-        peak_memory: The most resident bytes so far.
-        round_seconds: The duration of each round; set by `run`.
-        result_bytes: The size of its files, of hard links once; set by `run`.
-        cpu_seconds: Its processor time so far, by the number of closed rounds.
+        closed: The number of completed rounds.
+        memory: The current resident bytes.
+        cpu_seconds: The cumulative CPU time, by the number of completed rounds.
+        result_bytes: The size of the output directory, counting hard links once.
     """
 
     address = ""
-    closed = idle_memory = memory = peak_memory = result_bytes = 0
+    closed = memory = peak_memory = result_bytes = 0
     round_seconds: Sequence[float] = ()
 
     def observe(self, event: dict[str, Any]) -> None:
-        """Take an event of `run_processes`."""
         if event["event"] == "listening":
             self.address = event["address"]
-            children = psutil.Process().children()  # the newest, since devices start later
+            children = psutil.Process().children()  # the devices have not started yet
             self._process = max(children, key=psutil.Process.create_time)
             self.cpu_seconds: dict[int, float] = {}
-            self.idle_memory = self._process.memory_info().rss
         elif event["event"] == "round":
             self.closed = event["round"] + 1
         with suppress(psutil.NoSuchProcess, FileNotFoundError):
             self.memory = self._process.memory_info().rss or self.memory
             self.cpu_seconds[self.closed] = sum(self._process.cpu_times()[:2])
             status = Path(f"/proc/{self._process.pid}/status").read_text()
-            if "VmHWM:" in status:  # not of a process that has exited
+            if "VmHWM:" in status:  # absent once the process has exited
                 self.peak_memory = 1024 * int(status.partition("VmHWM:")[2].split()[0])
 
 
@@ -58,26 +50,14 @@ def run(
     server: WatchedServer | None = None,
     options: tuple[str, ...] = ("--checkpoint-every", "0"),
 ) -> dict[str, Any]:
-    """Run an experiment with a server and device processes; returns its summary.
-
-    Args:
-        tables: The experiment.
-        per_process: Devices in a process.
-        server: Gets the events of the run.
-        options: Options of comlad-server.
-    """
+    """Run an experiment and return its summary; `options` are passed to comlad-server."""
     prepared, watch = prepare(read_experiment(tables)), (server or WatchedServer()).observe
     with tempfile.TemporaryDirectory() as directory:
         work = run_processes(prepared, Path(directory), per_process, watch, server_options=options)
         summary = asyncio.run(work)
         if server is not None:
-            server.round_seconds = round_seconds(Path(directory))
+            lines = Path(directory, "rounds.jsonl").read_text().splitlines()
+            server.round_seconds = [json.loads(line)["seconds"] for line in lines]
             files = map(Path.stat, Path(directory).rglob("*.*"))
             server.result_bytes = sum({file.st_ino: file.st_size for file in files}.values())
     return summary
-
-
-def round_seconds(directory: Path) -> list[float]:
-    """The duration of each round of the run in a directory."""
-    lines = (directory / "rounds.jsonl").read_text().splitlines()
-    return [json.loads(line)["seconds"] for line in lines]

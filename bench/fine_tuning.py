@@ -1,4 +1,4 @@
-"""The server's processor time in full fine-tuning, beside a loop by hand over gloo."""
+"""The server's CPU time in full fine-tuning, compared with a hand-written gloo loop."""
 
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -12,11 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from bench.bare_loop import bare_round
 from bench.cluster import WatchedServer, run
-from bench.loops import Traffic, seconds_of_round
-from bench.page import Topic, goal
-
-__all__ = ["measure"]
+from bench.page import Section
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
 _BYTES = 4 * 81_912_576
@@ -25,54 +23,45 @@ _DENSE = {
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
 }
-_RECIPE = {
+_SPARSE = {
     "preset": "sparseloco",
     "local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}},
 }
-# With the goal of the ratio.
-_ROWS = {"comlad, a round, s": 1.2, "comlad, the run, s": 1.2, "comlad, results, MB": None}
-
-_TITLE = "Full fine-tuning"
+_ROWS = ("CPU s per round", "CPU s for the whole run", "MB of results")
 _TEXT = f"""\
-{_DEVICES} device processes train all 82 million parameters of distilgpt2, 328 MB: dense float32
-both ways, the mean, and a Nesterov step. The loop by hand
-([fine_tuning.py](../bench/fine_tuning.py)) does the same with `torch.distributed` over gloo, which
-receives straight into tensors; gRPC for Python copies every byte several times. The loop checks
-nothing, and steps in place with `torch.optim.SGD`. Times are the server's processor seconds: for a
-round, without the first and the last, and for the whole run of {_ROUNDS} rounds with its start and
-its results. In a run comlad also evaluates the model twice, computes a gradient to compare the
-devices' arithmetic, and writes a checkpoint. Its results are `fine-tuned/`, `model.npy`, and that
-checkpoint, which adds the momentum. The bare gRPC loop only exchanges the dense bytes. With the
-[sparseloco preset](presets.md) devices send 0.16 bits a parameter; the loop by hand stays dense."""
+{_DEVICES} device processes train all 82 million parameters of distilgpt2 (328 MB) for {_ROUNDS}
+rounds, with dense float32 in both directions, the mean and Nesterov momentum. The baseline is a
+[hand-written loop](../bench/fine_tuning.py) that uses `torch.distributed` with gloo and validates
+nothing. Gloo receives directly into tensors, while Python's gRPC copies every byte several times.
+All times are the server's CPU time; per-round times exclude the first and last rounds. Over the
+whole run, comlad also evaluates the model twice, computes a reference gradient and writes a
+checkpoint. The bare gRPC loop only exchanges the dense bytes. With the `sparseloco` preset,
+devices send 0.16 bits per parameter; the baseline remains dense."""
 
 
-def measure(quick: bool) -> Topic:
-    """Run comlad and the loop, once each."""
+def measure(quick: bool) -> Section | str:
+    """Run comlad and the baseline once each."""
     if find_spec("transformers") is None:
-        return Topic(_TITLE, "Not measured: needs comlad[models].", (), ())
+        return "requires comlad[models]"
     with TemporaryDirectory() as directory:
-        own, (recipe, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _RECIPE))
+        own, (sparse, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _SPARSE))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
-            loop, *_ = pool.map(partial(_by_hand, Path(directory)), range(_DEVICES + 1))
-    rows = [
-        (label, ours, theirs, ours / theirs, goal(ours / theirs, limit))
-        for (label, limit), ours, theirs in zip(_ROWS.items(), own, loop, strict=True)
+            loop, *_ = pool.map(partial(_baseline, Path(directory)), range(_DEVICES + 1))
+    bare = bare_round(_BYTES, _BYTES, _DEVICES, _ROUNDS - 2).server
+    results = [
+        *zip(_ROWS, own, loop, strict=True),
+        ("CPU s per round, bare gRPC loop", bare, loop[0]),
+        ("CPU s per round, `sparseloco` preset", sparse, loop[0]),
     ]
-    bare = seconds_of_round(Traffic(_BYTES, _BYTES, _DEVICES), _ROUNDS - 2).server
-    others = {
-        "the bare loop, a round, s": bare,
-        "comlad, a round of the recipe, s": recipe,
-    }
-    rows += [(label, seconds, loop[0], seconds / loop[0], "") for label, seconds in others.items()]
-    return Topic(_TITLE, _TEXT, ("", "over gRPC", "by hand", "ratio", "goal"), rows)
+    rows = [(label, ours, theirs, ours / theirs) for label, ours, theirs in results]
+    return Section("Full fine-tuning", _TEXT, ("", "over gRPC", "baseline", "ratio"), rows)
 
 
 def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:
-    """Processor seconds of a round and of the run, and MB of the results."""
+    """Return the CPU seconds per round and for the whole run, and the size of the results in MB."""
     data = directory / "tokens.npz"
     np.savez(data, input_ids=np.random.default_rng(0).integers(1000, size=(10, _TOKENS)))
     tables = {
-        "name": "bench-fine-tuning",
         "rounds": _ROUNDS,
         "devices": {"count": _DEVICES, "deadline_s": 600.0},
         "problem": {
@@ -89,8 +78,8 @@ def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, floa
     return (cpu[_ROUNDS - 1] - cpu[1]) / (_ROUNDS - 2), cpu[_ROUNDS], server.result_bytes / 1e6
 
 
-def _by_hand(directory: Path, rank: int) -> tuple[float, float, float]:
-    """The same numbers for a process of the loop; rank 0 is the server."""
+def _baseline(directory: Path, rank: int) -> tuple[float, float, float]:
+    """Run one process of the baseline, and return the same measurements. Rank 0 is the server."""
     import torch
     from torch import distributed
     from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -99,9 +88,9 @@ def _by_hand(directory: Path, rank: int) -> tuple[float, float, float]:
     torch.set_num_threads(1)
     module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()
-    vector_to_parameters(model, module.parameters())  # they become views of it
+    vector_to_parameters(model, module.parameters())  # the parameters become views of `model`
     meeting, devices = (directory / "gloo").as_uri(), range(1, _DEVICES + 1)
-    timeout = timedelta(seconds=60)  # else an error in one process stops the others for 30 minutes
+    timeout = timedelta(seconds=60)  # by default, one failure blocks the others for 30 minutes
     distributed.init_process_group("gloo", meeting, timeout, rank=rank, world_size=_DEVICES + 1)
     vectors, cpu = torch.empty(_DEVICES, len(model)), []
     optimizer = torch.optim.SGD([model], _RATE, _MOMENTUM, nesterov=True)

@@ -1,4 +1,4 @@
-"""A problem in float32 without data, so that a large model is all that takes memory."""
+"""A float32 problem without data, so that only the model takes up memory."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -8,8 +8,6 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.problems import Data, Objective
-
-__all__ = ["Float32Quadratic"]
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Effect of a hostile peer on a server: rounds per second and memory."""
+"""The effect of a hostile peer on the server's throughput and memory."""
 
 import asyncio
 import subprocess
@@ -11,58 +11,53 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from bench.cluster import WatchedServer
-from bench.page import Topic
+from bench.page import Section
 from comlad.experiment import prepare, read_experiment
 from comlad.wire import transport_bound
 from comlad_deploy.processes import run_processes
 
-__all__ = ["measure"]
-
-# Number of honest devices, and the id of the hostile one.
-_HONEST, _HOSTILE = 8, 8
+_HONEST = _HOSTILE = 8  # the number of honest devices, and the hostile device's ID
 _TABLES: dict[str, Any] = {
-    "name": "bench-hostile",
     "rounds": 10**7,
     "devices": {"count": 9, "byzantine": [_HOSTILE], "quorum": _HONEST, "deadline_s": 0.5},
     "problem": {"kind": "linear-regression", "dimension": 100},
     "attack": {"command": ["sleep", "1000"]},  # the hostile peer takes its place later
     "step": {"learning_rate": 1e-9},
 }
-# To compare with: programs that are not hostile.
 _CONTROLS = {
     "a process that only computes": "while True: pass",
     "a ninth device, honest": "from comlad_device.cli import main\nmain()",
 }
-# Kinds of tests/hostile.py.
+# The attacks in tests/hostile.py.
 _PEERS = {
     "empty messages, as fast as they are accepted": "burst",
     "messages larger than any reply": "too-large",
     "a reply in endless chunks": "endless-chunks",
     "a device that reads nothing": "never-reads",
     "many calls with an incomplete message": "half-messages",
-    "calls that are reset at once": "rapid-reset",
-    "connections that are closed at once": "connects",
+    "calls that are reset immediately": "rapid-reset",
+    "connections that are closed immediately": "connects",
     "downloads of the dataset": "fetches",
 }
 _PROGRAM = Path(__file__).parent.parent / "tests" / "hostile.py"
 
 _TEXT = f"""\
-{_HONEST} honest devices in 2 processes train, at first alone and then beside another process of the
-lowest priority on the same machine. *speed* is the second number of rounds per second divided by
-the first, *memory* by how much the server's resident memory grows. The first two processes are not
-hostile: they show what the use of a core costs."""
+{_HONEST} honest devices in 2 processes train, first alone and then while a lowest-priority process
+on the same machine attacks the server. The first two rows are controls that are not hostile: they
+show the cost of sharing the CPU."""
 
 
-def measure(quick: bool) -> Topic:
+def measure(quick: bool) -> Section:
     """Compare the speed with and without each peer, with a new server for each."""
     seconds = 1.0 if quick else 2.0
     labels = [*_CONTROLS, *_PEERS][: 3 if quick else None]
     rows = [(label, *asyncio.run(_compare(label, seconds))) for label in labels]
-    return Topic("Hostile peers", _TEXT, ("", "rounds per second", "speed", "memory"), rows)
+    columns = ("", "rounds/s alone", "relative speed", "server's memory growth")
+    return Section("Hostile peers", _TEXT, columns, rows)
 
 
 async def _compare(label: str, seconds: float) -> tuple[float, float, str]:
-    """Rounds per second without the peer, relative speed beside it, and growth of the memory."""
+    """Return the rounds per second alone, and the relative speed and memory growth under attack."""
     server, prepared = WatchedServer(), prepare(read_experiment(_TABLES))
     with TemporaryDirectory() as directory:
         work = run_processes(prepared, Path(directory), 4, server.observe)
@@ -74,11 +69,11 @@ async def _compare(label: str, seconds: float) -> tuple[float, float, str]:
             alone, before = await _watch(server, seconds)
             with _peer(label, server.address):
                 await asyncio.sleep(1.0)  # time to start
-                beside, peak = await _watch(server, seconds)
+                attacked, peak = await _watch(server, seconds)
         finally:
             run.cancel()
             await asyncio.wait([run])
-    return alone, beside / alone, f"{(peak - before) / 1e6:.0f} MB"
+    return alone, attacked / alone, f"{(peak - before) / 1e6:.0f} MB"
 
 
 async def _watch(server: WatchedServer, seconds: float) -> tuple[float, int]:
@@ -92,7 +87,6 @@ async def _watch(server: WatchedServer, seconds: float) -> tuple[float, int]:
 
 @contextmanager
 def _peer(label: str, address: str) -> Iterator[None]:
-    """Run a process beside the cluster."""
     if label in _CONTROLS:
         code = f"import os; os.nice(19)\n{_CONTROLS[label]}"
         command = [sys.executable, "-c", code, "--server", address]

@@ -1,175 +1,121 @@
-"""Seconds of a round with a neural network, beside its gradients alone and beside ByzFL."""
+"""Round time with a neural network, compared with its gradients alone and with ByzFL."""
 
-import asyncio
 import os
-import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
-from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from typing import Any
 
+from threadpoolctl import threadpool_limits
+
 from bench.byzfl import Training, load_byzfl
-from bench.cluster import round_seconds
-from bench.loops import Gradients, seconds_of_round
-from bench.page import Topic, goal
+from bench.cluster import WatchedServer, run
+from bench.page import Section
+from bench.timing import median_seconds
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_deploy.processes import run_processes
-from comlad_lab.inprocess import run_inprocess
-from comlad_server.result_files import Results
+from comlad.experiment import prepare, read_experiment
+from comlad.process.allocator import keep_freed_memory
+from comlad.session import Simulation
 
-__all__ = ["measure"]
-
-_DEVICES, _BYZANTINE, _BATCH = 13, 3, 25
+_DEVICES, _BYZANTINE, _BATCH, _RATE = 13, 3, 25, 0.05
+_CORES = os.cpu_count() or 1
+_WARMUP = 3  # rounds in which libraries allocate memory and start threads
 _EXPERIMENT: dict[str, Any] = {
-    "name": "bench-networks",
     "devices": {"count": _DEVICES, "byzantine": _BYZANTINE},
     "problem": {"kind": "torch", "model": "cnn", "data": "fashion-mnist", "device": "cpu"},
     "sampling": {"batch_size": _BATCH},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     "attack": {"kind": "sign-flip"},
-    "step": {"learning_rate": 0.05},
+    "step": {"learning_rate": _RATE},
     "evaluation": {"every": 10**6, "samples": 200},  # only after the last round
 }
-# In the first rounds libraries allocate memory and start threads.
-_WARM_UP = 3
-_BARE = Gradients(_BATCH, _DEVICES)
+_TEXT = f"""\
+{_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a CNN with 431,080 parameters on
+Fashion-MNIST, with batch size {_BATCH}, NNM and the trimmed mean. The baseline computes the same
+{_DEVICES} gradients in a plain PyTorch loop on all cores, without communication or aggregation.
+ByzFL 0.0.11 runs its own training loop with the same model, batches and aggregator. The time with
+device processes is a mean that excludes {_WARMUP} warmup rounds; the other times are medians."""
 
 _Function = Callable[[], object]
-
-_TITLE = "Neural networks"
-_TEXT = f"""\
-{_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a convolutional network with 431,080
-parameters on Fashion-MNIST, with batches of {_BATCH} and NNM + trimmed mean. *time* is relative
-to the gradients of the same {_DEVICES} batches in a plain PyTorch loop on all cores, without
-devices, bytes or aggregation. In the bare loop ([loops.py](../bench/loops.py)) {_DEVICES} processes
-compute these gradients and exchange them over gRPC, and the server does nothing with them. Rounds
-of processes are means without the first {_WARM_UP}, the others medians."""
-_BYZFL_TEXT = "ByzFL 0.0.11 runs its own training loop with the same model, batches and rule."
+_Batches = list[tuple[Any, Any]]
 
 
-def measure(quick: bool) -> Topic:
-    """Compare both engines and ByzFL with the gradients alone."""
-    rounds = 5 if quick else 40
+def measure(quick: bool) -> Section | str:
+    """Time both engines, ByzFL, and the gradients alone."""
+    keep_freed_memory()  # as in `comlad run`
+    rounds = _WARMUP + (5 if quick else 40)
+    tables = _EXPERIMENT | {"rounds": rounds}
     try:
-        prepared = prepare(read_experiment({**_EXPERIMENT, "rounds": rounds + _WARM_UP}))
-    except ConfigError as error:  # without PyTorch or the images
-        return Topic(_TITLE, f"Not measured: {error}.", (), ())
-    batches = _batches(prepared)
-    plain = _plain_loops(batches)
-    byzfl = {} if find_spec("byzfl") is None else _byzfl_loops(batches)
-    times = _time_in_process(prepared, plain | byzfl)
-    gradients = min(times[name] for name in plain)
-    results = [
-        ("gradients alone", gradients, None),
-        ("comlad, one process", times["round"], 1.15),
-        (f"comlad, {_DEVICES} device processes", _time_processes(prepared), 1.3),
-        ("bare loop, as many processes", seconds_of_round(_BARE, rounds, _WARM_UP).wall, None),
-    ]
+        prepared = prepare(read_experiment(tables))
+    except ConfigError as error:  # PyTorch or the dataset is missing
+        return str(error)
+    batches, simulation = _batches(prepared.data.train), Simulation(prepared)
+    gradients = _gradient_loops(batches)
+    byzfl = _byzfl_loops(batches) if find_spec("byzfl") else []
+    functions = [lambda: simulation.record(simulation.run_round()), *gradients, *byzfl]
+    with threadpool_limits(1):
+        in_process, *others = median_seconds(functions, rounds, time.perf_counter)
+    run(tables, server=(server := WatchedServer()))
+    baseline = min(others[: len(gradients)])
+    times = {
+        "baseline: gradients alone": baseline,
+        "comlad, one process": in_process,
+        f"comlad, {_DEVICES} device processes": mean(server.round_seconds[_WARMUP:]),
+    }
     if byzfl:
-        results.append(("ByzFL", min(times[name] for name in byzfl), None))
-    rows = [
-        (name, 1e3 * seconds, seconds / gradients, goal(seconds / gradients, limit))
-        for name, seconds, limit in results
-    ]
-    text = f"{_TEXT} {_BYZFL_TEXT}" if byzfl else _TEXT
-    return Topic(_TITLE, text, ("", "ms per round", "time", "goal"), rows)
+        times["ByzFL"] = min(others[len(gradients) :])
+    rows = [(name, 1e3 * seconds, seconds / baseline) for name, seconds in times.items()]
+    return Section("Neural networks", _TEXT, ("", "ms per round", "time / baseline"), rows)
 
 
-def _time_in_process(prepared: Prepared, others: dict[str, _Function]) -> dict[str, float]:
-    """Seconds of a round in one process, and of other functions that take turns with it."""
-    times, ended = defaultdict[str, list[float]](list), 0.0
-
-    def before_round() -> None:
-        nonlocal ended
-        times["round"].append(time.perf_counter() - ended)
-        for name, function in others.items():
-            started = time.perf_counter()
-            function()
-            times[name].append(time.perf_counter() - started)
-        ended = time.perf_counter()
-
-    with tempfile.TemporaryDirectory() as directory:
-        with Results(Path(directory), prepared.experiment) as results:
-            run_inprocess(prepared, results, before_round=before_round)
-    return {name: median(seconds[_WARM_UP:]) for name, seconds in times.items()}
-
-
-def _time_processes(prepared: Prepared) -> float:
-    """Seconds of a round with a process for each device."""
-    with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(run_processes(prepared, Path(directory)))
-        return mean(round_seconds(Path(directory))[_WARM_UP:])
-
-
-def _plain_loops(batches: list[tuple[Any, Any]]) -> dict[str, _Function]:
-    """The gradients of all batches, with PyTorch's own threads or with one batch in each thread."""
+def _gradient_loops(batches: _Batches) -> list[_Function]:
+    """Two ways to compute all gradients: with PyTorch's threads, or with one batch per thread."""
     import torch
 
     from comlad.problems._pytorch.modules import cnn
 
-    cores = os.cpu_count() or 1
     modules = [cnn((1, 28, 28), 10) for _ in batches]
 
     def gradient(module: Any, batch: tuple[Any, Any]) -> None:
-        inputs, targets = batch
         module.zero_grad()
-        torch.nn.functional.cross_entropy(module(inputs), targets).backward()
+        torch.nn.functional.cross_entropy(module(batch[0]), batch[1]).backward()
 
-    def one_by_one() -> None:
-        for batch in batches:
-            gradient(modules[0], batch)
-
-    threads = ThreadPoolExecutor(cores, initializer=torch.set_num_threads, initargs=(1,))
-    return {
-        "gradients, PyTorch's threads": _with_threads(cores, one_by_one),
-        "gradients, a batch in each thread": lambda: list(threads.map(gradient, modules, batches)),
-    }
+    threads = ThreadPoolExecutor(_CORES, initializer=torch.set_num_threads, initargs=(1,))
+    return [
+        _with_threads(_CORES, lambda: [gradient(modules[0], batch) for batch in batches]),
+        lambda: list(threads.map(gradient, modules, batches)),
+    ]
 
 
-def _byzfl_loops(batches: list[tuple[Any, Any]]) -> dict[str, _Function]:
-    """A round of ByzFL's training loop (byzfl/benchmark/train.py), with one thread and with all."""
+def _byzfl_loops(batches: _Batches) -> list[_Function]:
+    """One round of ByzFL's training loop, with one thread and with all cores."""
     load_byzfl()
     from torch.utils.data import DataLoader, TensorDataset
 
-    loaders = [
-        DataLoader(TensorDataset(inputs, targets), batch_size=_BATCH, shuffle=True)
-        for inputs, targets in batches
-    ]
+    loaders = [DataLoader(TensorDataset(*batch), _BATCH, shuffle=True) for batch in batches]
     settings = {
         "model_name": "cnn_mnist",
         "loss_name": "NLLLoss",
-        "learning_rate": _EXPERIMENT["step"]["learning_rate"],
+        "learning_rate": _RATE,
         "test_loader": loaders[0],
     }
-    honest = loaders[: _DEVICES - _BYZANTINE]
-    run_round = Training(honest, "NNM + TrMean", "SignFlipping", _BYZANTINE, settings).run_round
-    counts = {1, os.cpu_count() or 1}
-    return {f"ByzFL, threads: {count}": _with_threads(count, run_round) for count in counts}
+    training = Training(loaders[_BYZANTINE:], "NNM + TrMean", "SignFlipping", _BYZANTINE, settings)
+    return [_with_threads(count, training.run_round) for count in (1, _CORES)]
 
 
 def _with_threads(count: int, function: _Function) -> _Function:
-    """The function in a thread of its own, for which PyTorch starts so many threads."""
+    """Run a function in a separate thread, in which PyTorch uses `count` threads."""
     import torch
 
     pool = ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(count,))
     return lambda: pool.submit(function).result()
 
 
-def _batches(prepared: Prepared) -> list[tuple[Any, Any]]:
-    """A batch for each device, as the module gets it."""
+def _batches(data: Any) -> _Batches:
     import torch
 
-    data = prepared.data.train
-    parts = [slice(start, start + _BATCH) for start in range(0, _DEVICES * _BATCH, _BATCH)]
-    return [
-        (
-            torch.tensor(data["features"][part]).unsqueeze(1) / 255,
-            torch.tensor(data["labels"][part], dtype=torch.int64),
-        )
-        for part in parts
-    ]
+    images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
+    labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
+    return list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))

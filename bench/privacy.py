@@ -1,4 +1,4 @@
-"""The time of runs with and without [privacy], and of clipping each sample in a network."""
+"""The time overhead of differential privacy, and of per-sample clipping in neural networks."""
 
 import json
 import subprocess
@@ -13,23 +13,21 @@ from typing import Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from bench.page import Topic
+import comlad
+from bench.page import Section
 from bench.timing import median_seconds
 from comlad.datasets import Data
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import Torch
 from comlad_deploy.processes import device_command, server_command
-from comlad_lab.run import run_prepared
 from comlad_lab.split import split_data
 from comlad_server.result_files import write_experiment_file
 
-__all__ = ["measure"]
-
 _TEXT = """\
-The cost of [`[privacy]`](privacy.md). The runs are a softmax regression of the digits on five
-devices, under NNM and trimmed mean; times are those of a round. In the protected one each device
-is a process that draws secret noise, and keeps a ledger with budget to spare. For networks it is
-the CPU time of 512 images of 28×28 pixels: one gradient of all, or the clipped gradient of each."""
+The cost of [`[privacy]`](privacy.md). The first two rows time one round of softmax regression on
+the digits with five devices, NNM and the trimmed mean. In the protected run, each device process
+draws secret noise and keeps a ledger. The last two rows give the CPU time for 512 images of 28×28
+pixels: one batch gradient without privacy, and clipped per-sample gradients with it."""
 
 _DEVICES = 5
 _RUN: dict[str, Any] = {
@@ -40,11 +38,11 @@ _RUN: dict[str, Any] = {
 }
 
 
-def measure(quick: bool) -> Topic:
-    """Compare simulated and protected runs with plain ones, and gradients of networks."""
+def measure(quick: bool) -> Section:
+    """Time runs and network gradients with and without privacy."""
     rounds = 100 if quick else 300
     sides = [_RUN | {"rounds": rounds} | more for more in ({}, {"privacy": {"epsilon": 8}})]
-    in_process = [partial(_run_in_process, prepare(read_experiment(side))) for side in sides]
+    in_process = [partial(comlad.run, side) for side in sides]
     seconds = {
         "simulated, in one process": np.divide(median_seconds(in_process, 3), rounds).tolist(),
         "protected, over gRPC": [*map(_round_over_grpc, sides)],
@@ -53,17 +51,12 @@ def measure(quick: bool) -> Topic:
         with threadpool_limits(1):
             seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
     rows = [(name, 1e3 * bare, 1e3 * own, own / bare) for name, (bare, own) in seconds.items()]
-    return Topic("Privacy", _TEXT, ("", "ms without", "ms with", "times as long"), rows)
-
-
-def _run_in_process(prepared: Prepared) -> None:
-    with TemporaryDirectory() as out:
-        run_prepared(prepared, Path(out), "inprocess", 1, lambda _: None)
+    return Section("Privacy", _TEXT, ("", "ms without", "ms with", "ratio"), rows)
 
 
 def _round_over_grpc(tables: dict[str, Any]) -> float:
-    """The seconds of a round with data on the devices."""
-    # Not in /tmp, which may be memory.
+    """Return the seconds per round with local data on the devices."""
+    # The ledgers must be on disk, and /tmp may be in memory.
     with TemporaryDirectory(dir=".") as name, ExitStack() as stack:
         directory = Path(name).absolute()
         split_data("digits", _DEVICES, [], directory)

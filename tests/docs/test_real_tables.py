@@ -1,4 +1,4 @@
-"""The study of real tables beside scikit-learn."""
+"""The comparison with scikit-learn on tabular data."""
 
 from pathlib import Path
 

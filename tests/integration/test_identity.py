@@ -121,7 +121,7 @@ class TestCertificatesThatAreRefused:
 
         client = waiting.connect([], own)
 
-        wait_until(lambda: "by the clock here; trying again" in caplog.text, "a warning")
+        wait_until(lambda: "server's CA; trying again" in caplog.text, "a warning")
         assert client.cancel()
 
     def test_expired(self, waiting: LoopbackServer, keys: Path, tmp_path: Path) -> None:

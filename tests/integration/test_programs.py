@@ -200,7 +200,7 @@ def test_server_warns_of_an_attack_without_effect(tmp_path: Path) -> None:
     ("engine", "error"),
     [
         ("inprocess", "an external program attacks over the network; use --engine processes"),
-        ("processes", "./missing"),
+        ("processes", "/missing"),
     ],
 )
 def test_refuses_an_attack_program_that_cannot_run(

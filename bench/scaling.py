@@ -1,0 +1,128 @@
+"""Round time and server memory with many devices and with large models."""
+
+from pathlib import Path
+from statistics import mean
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import psutil
+
+from bench.bare_loop import bare_round
+from bench.cluster import WatchedServer, run
+from bench.page import Section
+
+_Tables = dict[str, Any]
+
+_PROCESSES = 4
+_RANDOM = {"kind": "random-sparsification", "keep": 0.01}
+
+_DEVICES_TEXT = f"""\
+Honest devices share {_PROCESSES} processes (`--per-process`) and train a linear model with 100
+parameters. NNM is not used, because its cost grows with the square of the number of devices."""
+
+_MODELS_TEXT = f"""\
+{_PROCESSES} device processes on loopback solve a quadratic problem with the trimmed mean. The model
+is evaluated in every round, and no checkpoints are written. Times exclude the first round. The
+baseline is a [bare gRPC loop](../bench/bare_loop.py) that exchanges the same bytes and computes
+nothing. The 2-bit rows use `chunk-quantization` on the uplink and `[downlink] bits = 2`; the other
+rows send the whole model on the downlink."""
+
+_MEMORY_TEXT = """\
+8 devices in 2 processes train a 400 MB float32 model with NNM, the trimmed mean and plain SGD.
+Dense updates total 3,200 MB, and NNM needs all of them at once; `comlad-server --spool DIR` keeps
+them in files instead. The peak is the server's resident memory, excluding the file cache."""
+
+
+def measure_many_devices(quick: bool) -> Section:
+    """Compare 100 with 1000 devices."""
+    com_lad = {
+        "coding": {"kind": "cyclic", "load": 3},
+        "compressor": _RANDOM | {"keep": 0.3},
+        "aggregator": {"kind": "trimmed-mean", "trim": 0.2},
+    }
+    methods: dict[str, _Tables] = {
+        "mean, dense float64": {"aggregator": {"kind": "mean"}},
+        "Com-LAD, load 3, 30 % kept, trimmed mean": com_lad,
+    }
+    rows = []
+    for label, method in methods.items():
+        for count in (100, 1000):
+            tables = {
+                "rounds": (3_000 if quick else 30_000) // count,
+                "devices": {"count": count},
+                "problem": {"kind": "linear-regression", "dimension": 100},
+                "step": {"learning_rate": 3e-7},
+            }
+            summary = run(tables | method, count // _PROCESSES)
+            seconds = summary["wall_seconds"] / summary["rounds"]
+            rows.append((label, count, 1e3 * seconds, 1e6 * seconds / count))
+    columns = ("", "devices", "ms per round", "µs per device")
+    return Section("Many devices", _DEVICES_TEXT, columns, rows)
+
+
+def measure_large_models(quick: bool) -> Section:
+    """Compare several compressors with the bare loop."""
+    size = 10**5 if quick else 10**7
+    cases: list[tuple[str, int, int, _Tables]] = [
+        ("dense float64", 4, size, {"rounds": 5}),
+        ("1 % kept", 4, size, {"compressor": _RANDOM}),
+        ("1 % kept", 100, size // 10, {"compressor": _RANDOM}),
+        ("1 % kept, 2 bits", 4, size, _two_bits(_RANDOM)),
+        ("1 % round-robin, 2 bits", 4, size, _two_bits(_RANDOM | {"kind": "round-robin"})),
+        ("dense, 2 bits", 4, size, _two_bits() | {"rounds": 4}),
+    ]
+    rows = []
+    for label, devices, dimension, method in cases:
+        server = WatchedServer()
+        summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
+        rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
+        down, up = (summary["bytes"][way]["message"] // rounds for way in ("down", "up"))
+        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1).wall
+        rows.append((label, devices, dimension, seconds, bare, server.peak_memory / 1e6))
+    columns = ("", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB")
+    return Section("Large models", _MODELS_TEXT, columns, rows)
+
+
+def measure_memory(quick: bool) -> Section | str:
+    """Measure the server's peak memory with 10^8 parameters."""
+    dimension = 10**6 if quick else 10**8
+    if psutil.virtual_memory().available < 110 * dimension:
+        return "requires 11 GB of free memory"
+    kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
+    tables = _experiment(8, dimension) | {
+        "rounds": 2,
+        "problem": {"kind": kind, "dimension": dimension},
+        "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    }
+    tables["devices"]["tolerate"] = 2
+    rows = []
+    with TemporaryDirectory(dir=".") as spool:  # /tmp may be in memory
+        for label, method, options in (
+            ("1 % kept", {"compressor": _RANDOM}, ()),
+            ("dense", {}, ()),
+            ("dense, `--spool`", {}, ("--spool", spool)),
+        ):
+            server = WatchedServer()
+            run(tables | method, 4, server, ("--checkpoint-every", "0", *options))
+            rows.append((label, server.round_seconds[-1], server.peak_memory / 1e6))
+    columns = ("", "second round, s", "server's peak, MB")
+    return Section("A hundred million parameters", _MEMORY_TEXT, columns, rows)
+
+
+def _experiment(devices: int, dimension: int) -> _Tables:
+    return {
+        "rounds": 17,  # includes one round in which devices verify their copy of the model
+        "devices": {"count": devices, "deadline_s": 600.0},
+        "problem": {"kind": "quadratic", "dimension": dimension},
+        "aggregator": {"kind": "trimmed-mean", "trim": devices // 4},
+        "step": {"learning_rate": 0.1},
+    }
+
+
+def _two_bits(*sparsifier: _Tables) -> _Tables:
+    quantizer = {"kind": "chunk-quantization", "bits": 2}
+    return {
+        "compressor": [*sparsifier, quantizer] if sparsifier else quantizer,
+        "estimator": {"kind": "plain", "biased": True},
+        "downlink": {"bits": 2},
+    }
