@@ -37,5 +37,6 @@ def run_on(
 ) -> dict[str, Any]:
     """Run `experiment_on` with its results in the subdirectory `out`; returns the summary."""
     file = write_experiment_file(directory, experiment_on(problem, **changes))
-    comlad(["run", str(file), "--engine", "inprocess", "--out", str(directory / "out"), *options])
+    out = "--out", str(directory / "out"), "--overwrite"
+    comlad(["run", str(file), "--engine", "inprocess", *out, *options])
     return summary_in(directory / "out")

@@ -31,7 +31,7 @@ def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> di
 
 def run_simulated(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process; its summary."""
-    with Results(out, prepared.experiment) as results:
+    with Results(out, prepared.experiment, overwrite=True) as results:
         return run_inprocess(prepared, results, per_process)
 
 

@@ -1,4 +1,4 @@
-"""Study files, and results that no run has given, for tests of studies."""
+"""Study files and synthetic results for the tests of studies."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -32,8 +32,8 @@ AXES = """
 "d = 2" = { coding.load = 2 }
 """
 
-# A file gate.py with a mean that waits until the file "open" is beside it. The file "waiting-PID"
-# tells that a process has come that far.
+# An aggregator that blocks until the file "open" exists next to it. While blocked, it creates the
+# file "waiting-PID".
 GATE = """
 import os
 import time
@@ -57,14 +57,7 @@ class Gate:
 
 
 def written(directory: Path, tables: str = "", name: str = "rules", **keys: Any) -> Path:
-    """Write a study file with the small experiment; gives its path.
-
-    Args:
-        directory: Where it is written.
-        tables: The tables after the experiment.
-        name: Of the file.
-        keys: The keys at the top (default: two seeds).
-    """
+    """Write the small experiment with further `tables` and top-level `keys`; return the path."""
     path = directory / f"{name}.toml"
     head = "\n".join(f"{key} = {json.dumps(value)}" for key, value in ({"seeds": 2} | keys).items())
     path.write_text(f"{head}\n{EXPERIMENT}{tables}")
@@ -77,7 +70,7 @@ def study_of(directory: Path, tables: str = "", **keys: Any) -> Study:
 
 
 def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:
-    """A result with these metrics after 0, 1, 2, … rounds, of 100 bytes and half a second each."""
+    """A result with these metrics after 0, 1, 2, … rounds; each takes 100 bytes and 0.5 s."""
     rounds = list(range(len(next(iter(metrics.values())))))
     sent = 100 * rounds[-1]
     layers = {"payload": sent // 2, "message": sent, "tcp": 2 * sent}
@@ -92,7 +85,7 @@ def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:
 
 
 def made_up(study: Study, outcome: Callable[..., RunResult]) -> StudyResults:
-    """Results of which `outcome` gives each by its labels and, at last, the seed."""
+    """Synthetic results: each run is `outcome(*labels, seed)`."""
     runs = {}
     for variant in study.variants():
         labels = tuple(variant.labels.values())
@@ -102,6 +95,6 @@ def made_up(study: Study, outcome: Callable[..., RunResult]) -> StudyResults:
 
 @contextmanager
 def thread(count: int) -> Iterator[Submit]:
-    """In place of `worker_processes`: compute the runs in this process, which starts faster."""
+    """A faster replacement for `worker_processes` that computes the runs in this process."""
     with ThreadPoolExecutor(count) as threads:
         yield lambda job: threads.submit(compute, job)

@@ -71,12 +71,13 @@ def progress_bar(total: int) -> AbstractContextManager[Show] | None:
 def _terminal_bar(total: int) -> Iterator[Show]:
     from rich import progress as bars
     from rich.console import Console
+    from rich.table import Column
 
     columns = bars.BarColumn(16), bars.MofNCompleteColumn(), bars.TimeRemainingColumn()
-    description = bars.TextColumn("{task.description}", markup=False)
-    with bars.Progress(*columns, description, console=Console(stderr=True), transient=True) as bar:
+    text = bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False))
+    with bars.Progress(*columns, text, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=total)
-        yield lambda done, text: bar.update(task, completed=done, description=text)
+        yield lambda done, description: bar.update(task, completed=done, description=description)
 
 
 @contextmanager

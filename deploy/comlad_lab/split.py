@@ -106,7 +106,7 @@ def _names(labels: NDArray[Any]) -> list[Any]:
 
 
 def _describe(labels: NDArray[Any]) -> str:
-    """For example "104 samples: 37 of class 0, 67 of class 1"."""
+    """Summarize labels, such as "104 samples: 37 of class 0, 67 of class 1"."""
     text = f"{len(labels):,} samples"
     classes, counts = np.unique(labels, return_counts=True)
     if len(classes) > _MAX_CLASSES:

@@ -108,7 +108,7 @@ class TestRun:
 
         assert result.summary["experiment"]["aggregator"] == {"kind": "median", **before}
 
-    def test_refuses_a_parameter_that_is_no_field(self) -> None:
+    def test_refuses_a_parameter_that_is_not_a_field(self) -> None:
         class Scaled(Median):
             def __init__(self, factor: float = 1.0) -> None:
                 object.__setattr__(self, "factor", factor)
@@ -228,8 +228,8 @@ class TestStartFrom:
     ) -> None:
         clean = comlad.run(tables(), out="clean")
 
-        with pytest.raises(ConfigError, check=lambda error: error.code == "conflict"):
-            comlad.run(tables(seed=2), start_from="clean", out="clean")
+        with pytest.raises(ConfigError, match="start_from"):
+            comlad.run(tables(seed=2), start_from="clean", out="clean", overwrite=True)
 
         assert "drew its data with another seed, 1" in caplog.text
         assert (np.load("clean/model.npy") == clean.model).all()
@@ -268,7 +268,7 @@ class TestStudy:
         assert Path("out/study/table.md").read_text() in repr(result)
 
     @pytest.mark.parametrize("keys", [{"table": {"value": "los"}}, {"curves": ["los"]}])
-    def test_tells_a_misspelt_value_before_any_run(self, keys: dict[str, Any]) -> None:
+    def test_reports_a_misspelled_value_before_any_run(self, keys: dict[str, Any]) -> None:
         with raises("unknown-name"):
             comlad.study({"experiment": tables(), **keys})
 

@@ -30,5 +30,5 @@ def test_page_has_a_section_for_every_part() -> None:
 
 
 def test_page_is_the_one_in_docs() -> None:
-    """After a change of a docstring: comlad list --markdown > docs/algorithms.md."""
+    """After changing a docstring, run: comlad list --markdown > docs/algorithms.md."""
     assert (ROOT / "docs" / "algorithms.md").read_text("utf-8") == algorithms_page()

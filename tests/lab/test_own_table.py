@@ -1,4 +1,4 @@
-"""`comlad run` on a person's own data gives the right model, or says what is wrong."""
+"""`comlad run` on a user's data trains the right model, or reports the problem."""
 
 from pathlib import Path
 from typing import Any
@@ -265,7 +265,7 @@ class TestRegression:
     def test_says_that_it_diverged(
         self, tmp_path: Path, kind: str, every: int, capsys: Capture
     ) -> None:
-        """In the loss, or between two evaluations in the vectors of any compressor."""
+        """Divergence shows in the loss or, between evaluations, in any compressor's updates."""
         problem = {"kind": "ridge-regression", "data": "my.csv"}
         keys = {"top-k": {"keep": 2}, "random-sparsification": {"keep": 2}, "qsgd": {"levels": 4}}
         keys["round-robin"], biased = (
@@ -298,7 +298,7 @@ class TestRegression:
         ({"keep": 0.7}, "plain", False),
     ],
 )
-def test_warns_if_the_rule_removes_sparse_vectors(
+def test_warns_if_the_aggregator_removes_sparse_vectors(
     rule: str, compressor: dict[str, Any], estimator: str, is_stuck: bool
 ) -> None:
     tables = experiment_on(

@@ -34,7 +34,7 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def trained(problem: dict[str, Any], on_devices: bool = False) -> dict[str, Any]:
-    """Run on noisy labels; of the data only the test samples are left, as held-out.csv."""
+    """Train on noisy labels, and keep only the test samples, as held-out.csv."""
     table = patients(200).assign(ward=3)
     risk = np.random.default_rng(1).normal(table.age + 20 * table.smoker, 15)
     is_regression = problem["kind"] == "ridge-regression" or "loss" in problem

@@ -121,7 +121,7 @@ def test_splits_a_text_into_consecutive_parts(tmp_path: Path) -> None:
     assert texts == ["a\nb\n", "d\ne\n", "c\nf\n"]
 
 
-def test_takes_no_libsvm_file_for_a_text(tmp_path: Path) -> None:
+def test_does_not_treat_a_libsvm_file_as_text(tmp_path: Path) -> None:
     (tmp_path / "all.txt").write_text("+1 1:0.5 3:1\n-1 2:1\n" * 5)
 
     assert "device-1.npz" in split_data(str(tmp_path / "all.txt"), 2, ["split=iid"], tmp_path)

@@ -78,7 +78,7 @@ def test_finds_one_changed_bit_of_another_file(tmp_path: Path, name: str) -> Non
 def test_names_a_device_that_audits_missed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run(tmp_path)  # whose evidence must not outlive it
+    run(tmp_path)  # the next run must delete this run's evidence
     run(tmp_path, "audit.keep_replies=true", "audit.per_round=1e-9")
 
     with pytest.raises(SystemExit, match="1"):

@@ -94,7 +94,6 @@ class Cells:
         return column if self.across is None else self.values[0]
 
     def error(self, cell: Cell) -> float:
-        """The number after ±."""
         return cell.deviation if self.options.error == "standard deviation" else cell.error
 
     def is_bytes(self, column: str) -> bool:
@@ -147,7 +146,7 @@ class Cells:
         if run.failure is not None:
             return math.nan
         if value not in run.metrics:
-            # Bytes and seconds grow with the rounds, so that they are compared like a metric.
+            # Bytes and seconds accumulate over the rounds, so they are compared like a metric.
             grows = value in ("uplink_bytes", "seconds")
             return run.value(value, self.at, self.limit) if grows else measure(value, run)
         if self.target is not None:
@@ -182,7 +181,7 @@ def differ(a: Cell, b: Cell) -> bool:
     """Return True if a paired t-test over the seeds finds a significant difference."""
     differences = a.values - b.values
     scale = max(np.abs(a.values).max(), np.abs(b.values).max())
-    if np.ptp(differences) <= 1e-9 * scale:  # there is no noise
+    if np.ptp(differences) <= 1e-9 * scale:  # the t-test is undefined without variance
         return not math.isclose(a.mean, b.mean)
     from scipy.stats import ttest_1samp  # the import takes half a second
 

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
+from comlad_lab.study._cells import Cell
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.text import with_error
 
@@ -48,10 +49,7 @@ class Comparison:
 
     @property
     def error(self) -> float:
-        """The standard error of the mean; NaN for one seed."""
-        with np.errstate(invalid="ignore"):
-            count = len(self.values)
-            return float(np.std(self.values, ddof=1)) / math.sqrt(count) if count > 1 else math.nan
+        return Cell(np.asarray(self.values)).error
 
     @property
     def holds(self) -> bool:
@@ -59,7 +57,7 @@ class Comparison:
 
     @property
     def distance(self) -> float:
-        """Standard errors from the mean to the limit, negative if the mean is above it."""
+        """The margin to the limit in standard errors; negative if the mean exceeds the limit."""
         if math.isfinite(self.mean) and self.error:
             return (self.limit - self.mean) / self.error
         return math.inf if self.holds else -math.inf

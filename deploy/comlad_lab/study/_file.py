@@ -236,7 +236,7 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
                     message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
                     raise ConfigError(message, key="axis.attack", code="conflict")
                 axes["attack"] = {**axes.get("attack", {}), label: {"attack": {"kind": kind}}}
-        settings = vars(keys) | {
+        settings: dict[str, Any] = vars(keys) | {
             "name": keys.name or path.stem,
             "seeds": tuple(range(keys.seeds)) if isinstance(keys.seeds, int) else keys.seeds,
             "tables": tuple(_table_options(view, directory) for view in views),

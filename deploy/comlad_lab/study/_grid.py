@@ -46,7 +46,7 @@ class Trial:
     chosen_as: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        """For example "alie, z = 1.5"."""
+        """The attack and its parameters, such as "alie, z = 1.5"."""
         given = [f"{key} = {json.dumps(x)}" for key, x in self.attack.items() if key != "kind"]
         return ", ".join([self.attack["kind"], *sorted(given)])
 

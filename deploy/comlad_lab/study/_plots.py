@@ -165,7 +165,7 @@ def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarr
 
 def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
     """Draw a table's means as a heat map (best is darkest); a second row axis adds panels."""
-    panels: dict[str, dict[str, Mapping[str, Cell]]] = {}
+    panels: dict[str, dict[str, dict[str, Cell]]] = {}
     for labels, row in cells.table.items():
         title, name = (labels[0], ", ".join(labels[1:])) if len(labels) > 1 else ("", labels[0])
         panels.setdefault(title, {})[name] = row

@@ -77,7 +77,6 @@ class Runner:
             raise ConfigError(f"{self._variants[labels]}: {error}", key=error.key, code=error.code)
 
     def _add(self, variant: Variant) -> None:
-        """Plan the runs of a variant, one for each seed."""
         study, labels, links = self._study, tuple(variant.labels.values()), variant.links
         for seed in study.seeds:
             tables, data = study.run_of(variant, seed)
@@ -87,7 +86,7 @@ class Runner:
             except ConfigError as error:
                 self._invalid[labels] = error
                 return
-            if not experiment.devices.byzantine_count:  # in a study that means "no attack"
+            if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
                 experiment = replace(experiment, attack=None)
             for warning in experiment_warnings(experiment):
                 self._warnings.setdefault(warning, variant)

@@ -110,7 +110,6 @@ def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
 def _text(
     summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[_Reason], replay: str | None
 ) -> str:
-    """The contents of report.txt."""
     stream = StringIO()
     console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
     show = partial(print, sep="\n", file=stream)

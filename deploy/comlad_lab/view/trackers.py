@@ -86,7 +86,7 @@ class _TensorBoard:
             self._writer.file_writer.add_summary(summary)
 
     def log(self, rounds: int, values: Mapping[str, float]) -> None:
-        time = self._started + values["seconds"]  # TensorBoard's "relative" is then the run's time
+        time = self._started + values["seconds"]  # so "relative" time is training time
         scalars = [self._summary.Value(tag=name, simple_value=of) for name, of in values.items()]
         # One event for all values is several times faster than one add_scalar call per value.
         self._writer.file_writer.add_summary(self._summary(value=scalars), rounds, time)

@@ -1,4 +1,4 @@
-"""The cells of a table: what they show, and which are the best."""
+"""The values of table cells, and the marking of the best ones."""
 
 import math
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ FAILED = RunResult(failure="it diverged")
 
 
 def cells_of(directory: Path, table: str, losses: Sequence[float]) -> Cells:
-    """Cells of losses that fall from 9 to a value by labels, with 0.1 more for each seed."""
+    """Cells whose loss falls from 9 to the variant's entry of `losses`, plus 0.1 × the seed."""
     study = study_of(directory, f"{AXES}\n[table]\n{table}\n")
     labels = [tuple(variant.labels.values()) for variant in study.variants()]
     by_labels = dict(zip(labels, losses, strict=True))
@@ -207,15 +207,15 @@ def test_refuses_values_that_runs_do_not_have(tmp_path: Path) -> None:
 
 
 class TestDiffer:
-    def test_equal_shifts_of_all_seeds_are_no_noise(self) -> None:
+    def test_equal_shifts_of_all_seeds_are_not_noise(self) -> None:
         noise = np.array([0.1, 0.9, 0.4])
 
         assert differ(Cell(noise + 0.01), Cell(noise))
 
-    def test_noise_is_no_difference(self) -> None:
+    def test_noise_is_not_a_difference(self) -> None:
         assert not differ(Cell(np.array([0.5, 0.6, 0.4])), Cell(np.array([0.6, 0.4, 0.49])))
 
-    def test_noise_of_tiny_values_is_no_difference(self) -> None:
+    def test_noise_of_tiny_values_is_not_a_difference(self) -> None:
         assert not differ(
             Cell(np.array([5e-12, 6e-12, 4e-12])), Cell(np.array([6e-12, 4e-12, 5e-12]))
         )

@@ -1,4 +1,4 @@
-"""Variants that differ in less, or in more, than their labels say."""
+"""Warnings about misleading variant labels."""
 
 from dataclasses import replace
 from pathlib import Path

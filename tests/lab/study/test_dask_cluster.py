@@ -25,7 +25,7 @@ SEEDS = 6
 
 @contextmanager
 def dask(log: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """A process of the cluster; what it prints is in `log`."""
+    """Start a Dask process that writes its output to `log`."""
     with (
         log.open("w") as output,
         subprocess.Popen(

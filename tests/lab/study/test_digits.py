@@ -67,7 +67,7 @@ def test_of_bytes_have_one_unit_and_name_the_baseline(tmp_path: Path) -> None:
     assert "float32" in caption(cells)
 
 
-def test_of_savings_are_beside_float32(tmp_path: Path) -> None:
+def test_savings_are_relative_to_float32(tmp_path: Path) -> None:
     cells = cells_of(tmp_path, 'value = "saving"\ndigits = 1', "loss", [1], [1])
 
     assert column(cells) == ["0.5", "4.0"]

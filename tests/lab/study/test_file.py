@@ -1,4 +1,4 @@
-"""Study files: axes, seeds, tables, and what is refused."""
+"""Study files: axes, seeds, tables and errors."""
 
 from pathlib import Path
 
@@ -96,7 +96,7 @@ def test_tables_can_be_several(tmp_path: Path) -> None:
     )
 
 
-def test_functions_are_found_beside_the_file(tmp_path: Path) -> None:
+def test_functions_are_found_next_to_the_file(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def best(run): return 1\ndef claims(results): return []\n")
     table = '[table]\nvalue = ["own.py:best", "loss"]\n'
 
@@ -148,7 +148,7 @@ class TestNetwork:
         with raises("conflict", "network"):
             list(study.variants())
 
-    def test_refuses_what_is_no_rate(self, tmp_path: Path) -> None:
+    def test_refuses_a_malformed_rate(self, tmp_path: Path) -> None:
         study = study_of(tmp_path, "[network]\nuplink = '5'\n", engine="processes")
 
         with raises("invalid-value"):

@@ -1,4 +1,4 @@
-"""`comlad study` that ends in the middle, and is started again."""
+"""Interrupting and restarting `comlad study`."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What a study writes and prints."""
+"""The written and printed report of a study."""
 
 import csv
 import json
@@ -58,7 +58,7 @@ def written(directory: Path, tables: str = "", **keys: Any) -> tuple[Path, Study
 
 @pytest.fixture(scope="module")
 def complete(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, StudyResults]:
-    """The files and results of a study with all that a page can have; read only."""
+    """The files and results of a study that uses every report section; do not modify."""
     directory = tmp_path_factory.mktemp("complete")
     (directory / "own.py").write_text(CLAIMS)
     return written(directory, claims="own.py", title="The title", text="The text.\n")
@@ -208,7 +208,7 @@ class TestFinishedRuns:
     @pytest.fixture(scope="class")
     @staticmethod
     def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-        """Directories that `comlad run` left: two variants with two seeds each."""
+        """Run directories for two variants with two seeds each."""
         directory = tmp_path_factory.mktemp("runs")
         study: Study = study_of(
             directory, '[axis.load]\n"d = 1" = {}\n"d = 2" = { coding.load = 2 }\n'

@@ -1,4 +1,4 @@
-"""The key of a run follows the contents of its data."""
+"""The cache key of a run depends on the contents of its data."""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ ON_DEVICES = {"data": "devices", "test": "test.csv"}
         ({"data": "digits"}, None, "digits", False),
     ],
 )
-def test_has_another_key_after_an_edit_of_the_data(
+def test_has_a_different_key_after_an_edit_of_the_data(
     problem: dict[str, Any],
     data: str | None,
     file: str,

@@ -1,4 +1,4 @@
-"""Runs of a study: where they are computed, kept and found again."""
+"""Computing and caching the runs of a study."""
 
 import tomllib
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ from comlad_lab.study._file import Links, read_study
 from comlad_lab.study._run_result import Store, result_key, to_json
 from comlad_lab.study._workers import Job, compute, run_jobs, worker_processes
 
-# A rule that kills the first process that computes it.
+# An aggregator that kills the first process that calls it.
 FATAL_ONCE = """
 import os
 from dataclasses import dataclass
@@ -227,7 +227,7 @@ class TestRunner:
 
         assert not (tmp_path / "out").exists()
 
-    def test_tries_runs_again_that_could_not_begin(self, tmp_path: Path) -> None:
+    def test_tries_runs_again_that_could_not_start(self, tmp_path: Path) -> None:
         self.complete(tmp_path)
         file, *_ = (tmp_path / "out" / "runs").iterdir()
         Store(file.parent).save(file.stem, {}, RunResult(failure="no memory"))
@@ -275,7 +275,7 @@ def test_refuses_invalid_options(name: str, value: Any) -> None:
 
 
 @pytest.mark.parametrize("address", ["tcp://host:1", "dask://host"])
-def test_refuses_an_address_that_is_no_scheduler(address: str, tmp_path: Path) -> None:
+def test_refuses_an_address_that_is_not_a_scheduler(address: str, tmp_path: Path) -> None:
     with raises("invalid-value", "--on"):
         complete_study(study_of(tmp_path), tmp_path / "out", RunOptions(on=address))
 

@@ -15,7 +15,7 @@ from expected_errors import raises
 
 from comlad_lab.view.browser import local_dashboard, show_runs
 
-# Reads what a page reads, and keeps the last view.
+# A fake browser that follows the dashboard's events and saves the last one.
 BROWSER = """
 import json, sys
 from pathlib import Path
@@ -64,7 +64,7 @@ def test_shows_a_directory_until_it_is_interrupted(tmp_path: Path) -> None:
     assert (run["id"], run["state"], status) == ("first", "finished", 0)
 
 
-def test_refuses_what_is_no_directory(tmp_path: Path) -> None:
+def test_refuses_a_missing_directory(tmp_path: Path) -> None:
     with raises("unreadable"):
         show_runs(tmp_path / "none", None, in_browser=False)
 

@@ -26,7 +26,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(finished: Path, tmp_path: Path) -> Path:
-    """A copy of it that a test may change."""
+    """A copy of the finished run that a test may modify."""
     return Path(shutil.copytree(finished, tmp_path / "run"))
 
 
@@ -115,7 +115,7 @@ class TestReplay:
     def test_leaves_out_missing_replies_and_fails_if_the_model_differs(
         self, run: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        change(run, 3, missing=[2])  # in truth it was not
+        change(run, 3, missing=[2])  # the reply was actually accepted
 
         with pytest.raises(SystemExit) as caught:
             comlad(["report", str(run), "--replay"])

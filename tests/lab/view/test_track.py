@@ -11,7 +11,7 @@ from cluster import SMALL, summary_in, write_experiment_file
 from comlad_lab.cli import main as comlad
 from comlad_lab.view.track import track_run
 
-# In place of the package; writes its calls to the file "calls" beside it.
+# A fake MLflow that records its calls in the file "calls" next to it.
 MLFLOW = """
 import json
 from pathlib import Path
@@ -49,13 +49,13 @@ def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def calls(mlflow: Path) -> Calls:
-    """Gives the calls of MLflow so far."""
+    """A function that returns the recorded MLflow calls."""
     return lambda: [json.loads(line) for line in mlflow.with_name("calls").read_text().splitlines()]
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Callable[..., Path]:
-    """Runs an experiment of ten rounds in this process; gives its directory."""
+    """A function that runs ten rounds in this process and returns the output directory."""
 
     def call(*options: str) -> Path:
         file, out = write_experiment_file(tmp_path, SMALL), tmp_path / "run"
@@ -93,7 +93,7 @@ def test_writes_every_round_of_a_run_in_progress(
 ) -> None:
     earlier = run("--set", "seed=1", "--set", "rounds=20")
 
-    directory = run("--track", "mlflow", "--engine", engine)
+    directory = run("--track", "mlflow", "--engine", engine, "--overwrite")
 
     rounds = [call for call in calls() if call[0] == "metrics"]
     assert directory == earlier
@@ -175,7 +175,7 @@ def test_follows_a_stopped_run_if_it_can_be_resumed(
     summary = directory / "summary.json"
     finished = summary.read_text()
     summary.write_text(json.dumps(json.loads(finished) | {"stopped": "by SIGTERM"}))
-    if not is_resumable:  # as after it diverged
+    if not is_resumable:  # like a run that diverged
         shutil.rmtree(directory / "checkpoints")
     waits: list[float] = []
 

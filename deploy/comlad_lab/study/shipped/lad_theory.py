@@ -86,9 +86,8 @@ class Bounds:
     def simplified_error(self) -> float:
         """The error of LAD for large N, (35): β² √(κ (N − d) N / (d H (N − H))).
 
-        The printed root may cover κ alone or the whole fraction; the paper's threshold for d
-        follows only from the latter. Infinite without Byzantine devices, where (35) divides by
-        zero.
+        The paper's typesetting leaves open whether the root covers κ or the whole fraction; only
+        the latter gives its threshold for d. The result is infinite without Byzantine devices.
         """
         parameters = self.parameters
         n, h, d = parameters.devices, parameters.honest, parameters.load

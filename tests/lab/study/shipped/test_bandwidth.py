@@ -140,7 +140,7 @@ def test_predicts_the_time_on_slow_links(tmp_path: Path, seconds: float, holds: 
         (["tiny.toml", "--target", "1"], "--target.*--uplink"),
         (["tiny.toml", "--uplink", "1mbit", "--target", "nan"], "--target.*nan"),
         (["tiny.toml", "--uplink", "1mbit,1mbit"], "--uplink.*1mbit,1mbit"),
-        (["tiny.toml", "--uplink", "10mbit,5"], "5.*rate"),
+        (["tiny.toml", "--uplink", "10mbit,5"], "uplink.*'5'"),
         (["tiny.toml", "--namespaces"], "root"),
     ],
 )
@@ -155,7 +155,7 @@ def test_refuses_invalid_options_before_the_first_run(
     write_experiment_file(tmp_path, {**TINY, "name": "other", "seed": 1})
     write_experiment_file(tmp_path, {**TINY, "name": "broken", "rounds": 0})
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", "")  # so that nobody finds ip and tc
+    monkeypatch.setenv("PATH", "")  # hides ip and tc
 
     with pytest.raises(SystemExit) as ended:
         cli.main(["bandwidth", *arguments, "--out", "out"])

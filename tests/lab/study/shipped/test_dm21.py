@@ -1,4 +1,4 @@
-"""The claims of the Byz-DM21 paper, on results that agree with them and on others."""
+"""The claims of the Byz-DM21 paper, on synthetic results that do and do not support them."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -17,7 +17,7 @@ ROUNDS = 50
 
 
 def verdicts(name: str, outcome: Callable[..., RunResult]) -> dict[str, bool]:
-    """Whether each claim of a study holds, by its text."""
+    """Map the text of each claim to True if it holds."""
     study = read_study(study_file(name))
     if study.tune is not None:
         labels = {tuple(variant.labels.values())[:-1] for variant in study.variants()}
@@ -50,7 +50,7 @@ def test_fits_a_line_to_the_logarithm_of_the_loss(factor: float) -> None:
 
 
 def ends(method: str) -> float:
-    """Where a method ends if the paper is right."""
+    """A final value for each method that agrees with the paper."""
     known = {"naive SGD": 2.0, "Byz-EF21-SGDM": 0.02, "Byz-DM21, Rand-k": 0.03}
     return known.get(method, 0.01)
 

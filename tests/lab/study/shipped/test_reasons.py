@@ -1,4 +1,4 @@
-"""Checks of the explanations that are given for claims of Figures 4, 5 and 6 that do not hold."""
+"""Check our explanations of the claims about Figures 4, 5 and 6 that do not hold."""
 
 from typing import Any
 
@@ -50,7 +50,7 @@ def honest(prepared: Prepared) -> list[int]:
 
 
 def largest(prepared: Prepared) -> tuple[NDArray[np.intp], float]:
-    """The 20 subsets with the largest gradients at x_0, and their part of all squared norms."""
+    """The 20 subsets with the largest gradients at x_0, and their share of the squared norms."""
     gradients = prepared.objective.gradients(np.zeros(N), np.arange(N))
     squared = (gradients**2).sum(axis=1)
     chosen = np.argsort(-squared)[:20]
@@ -83,7 +83,7 @@ def test_nnm_without_redundancy_suppresses_large_gradients(seed: int) -> None:
 
     for plan in plans(prepared):
         mixed = nnm(np.hstack([sent(prepared, plan), mark * np.eye(N)]), context(20))
-        weight = mixed[:, N:].mean(axis=0) / mark * N  # of each device; 1 in a mean
+        weight = mixed[:, N:].mean(axis=0) / mark * N  # per device; 1 for the plain mean
         devices = honest(prepared)
         subsets = permutation_of(plan)[plan.tasks][devices]
         weights[subsets] += weight[devices]
@@ -106,7 +106,7 @@ def test_a_trimmed_mean_of_sparse_vectors_is_smaller_than_their_mean(seed: int) 
     steps = [rule(sent(prepared, plan), context(30)) for plan in plans(prepared)]
 
     part = np.mean(steps, axis=0) @ truth / (truth @ truth)
-    assert 0 < part < 0.1  # that of their mean, in expectation
+    assert 0 < part < 0.1  # in expectation, the same as for their mean
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -1,4 +1,4 @@
-"""The study files that come with comlad: experiments, tables and claims, without training."""
+"""The experiments, tables and claims of the built-in studies, without training."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -15,7 +15,7 @@ from comlad_lab.study._claims import judge
 from comlad_lab.study._tuning import Choices
 from comlad_lab.study.shipped import study_file
 
-# An experiment, which the studies of networks vary.
+# These are base experiments, not studies.
 NO_STUDIES = {"audits-experiment", "networks-experiment"}
 STUDIES = {
     path.stem: path
@@ -25,7 +25,7 @@ STUDIES = {
 
 
 def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
-    """A run with random metrics; they fall, as claims fit lines to them."""
+    """A run with random but decreasing metrics, so that claims can fit lines to them."""
     count = 101
     names = ("loss", "accuracy", "gradient_norm", "estimate_error")
     falling = np.geomspace(1, 1e-4, count)
