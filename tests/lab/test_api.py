@@ -20,7 +20,7 @@ from study_samples import thread
 import comlad
 from comlad.aggregation import Aggregation, Median
 from comlad.engine import initial_state
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import ErrorCode, RoundError
 from comlad.runs import read_summary
 from comlad_lab.cli import main
 from comlad_lab.histogram import count_classes
@@ -191,7 +191,7 @@ class TestStartFrom:
         for held_out in (0.2, 0.5):
             comlad.run(tables(problem=DIGITS), {"problem.held_out": held_out}, start_from="a")
 
-        assert caplog.text.count("held_out must be the same, 0.2") == 1
+        assert caplog.text.count("problem.held_out = 0.2") == 1
 
     @pytest.mark.usefixtures("no_figures")
     @pytest.mark.parametrize("name", ["clean-{size}.npy", "clean-{size}-{seed}.npy"])
@@ -228,20 +228,20 @@ class TestStartFrom:
     ) -> None:
         clean = comlad.run(tables(), out="clean")
 
-        with pytest.raises(ConfigError, match="start_from"):
+        with raises("conflict"):
             comlad.run(tables(seed=2), start_from="clean", out="clean", overwrite=True)
 
-        assert "drew its data with another seed, 1" in caplog.text
+        assert "problem.data_seed = 1" in caplog.text
         assert (np.load("clean/model.npy") == clean.model).all()
 
     @pytest.mark.parametrize(
-        ("model", "reason"),
-        [([1.0], r"must be \(6,\)"), ([np.nan] * 6, "finite"), ([None] * 6, "or a .npy file")],
+        ("model", "code"),
+        [([1.0], "mismatch"), ([np.nan] * 6, "not-finite"), ([None] * 6, "unreadable")],
     )
-    def test_refuses_other_files(self, model: Any, reason: str) -> None:
+    def test_refuses_other_files(self, model: Any, code: ErrorCode) -> None:
         np.save("model.npy", model)
 
-        with pytest.raises(ConfigError, match=reason):
+        with raises(code, "start_from"):
             comlad.run(tables(), start_from="model.npy")
 
     @pytest.mark.usefixtures("no_figures")

@@ -193,7 +193,7 @@ def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
     others = {
         "the columns age, smoker": table[["smoker", "age", "label"]],
         "the classes No, Yes": table.replace({"Yes": "Ill"}),
-        "other means": table[table.age > 50],
+        "means": table[table.age > 50],
     }
 
     assert warnings_of(tmp_path, {"data": "my.csv"}, start_from=start) == []
@@ -227,7 +227,7 @@ def test_a_study_warns_once_until_the_table_is_mended(
     comlad.study(file, out=out, jobs=1)
 
     assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: different") == 1
-    assert caplog.text.count("hardly moves") == caplog.text.count("the loss rose") == 2
+    assert caplog.text.count("compressor.index") == caplog.text.count("the loss rose") == 2
 
 
 class TestRegression:
@@ -313,7 +313,7 @@ def test_warns_if_the_aggregator_removes_sparse_vectors(
 
     *_, (state, _) = simulate(prepared)
 
-    assert any("hardly moves" in warning for warning in run_warnings(prepared)) == is_stuck
+    assert any("compressor.index" in warning for warning in run_warnings(prepared)) == is_stuck
     assert (np.count_nonzero(state.model) < 4) == is_stuck
 
 

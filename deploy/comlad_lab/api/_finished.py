@@ -108,9 +108,8 @@ class FinishedStudy:
             raise unknown("figure", name, figures)
         return figures[name](None)
 
-    def __repr__(self) -> str:
-        return self._repr_markdown_()
-
     def _repr_markdown_(self) -> str:
         lines = self._report.page(level=4).split("\n\n")
         return "\n\n".join(line for line in lines if not line.startswith("!["))
+
+    __repr__ = _repr_markdown_

@@ -25,7 +25,7 @@ from comlad_lab.figures import COLORS, LAYERS, CurveEnd, StyledFigure, drawing, 
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
 from comlad_lab.study._digits import column_format
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._result_tables import per_round, value_name
+from comlad_lab.study._result_tables import value_name
 from comlad_lab.study._run_result import RunResult
 
 # The number of distinct combinations of color and line style.
@@ -276,7 +276,7 @@ def _draw_bars(axes: Axes, bars: Sequence[Sequence[RunResult]], way: str) -> Non
     below = np.zeros(len(bars))
     for layer in layers:
         label, color = LAYERS[layer]
-        counts = [per_round([run.bytes[way][layer] for run in runs], runs) for runs in bars]
+        counts = [np.mean([run.per_round(run.bytes[way][layer]) for run in runs]) for runs in bars]
         axes.barh(range(len(bars)), counts - below, 0.66, left=below, color=color, label=label)
         below = np.array(counts)
     for row, end in enumerate(below):

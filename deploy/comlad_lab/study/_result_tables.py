@@ -3,9 +3,8 @@
 import math
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
+from statistics import fmean
 from typing import Any
-
-import numpy as np
 
 from comlad.config import is_reference, loaded_function
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
@@ -13,7 +12,6 @@ from comlad_lab.study._claims import ClaimResult
 from comlad_lab.study._digits import NumberFormat, column_format, value_format
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 from comlad_lab.text import readable_bytes
@@ -173,21 +171,16 @@ def traffic_table(results: StudyResults) -> Table:
     for labels, runs in results.runs.items():
         own = [run for run in runs if run.failure is None]
         for way in ("up", "down") if own else ():
-            counts = [[run.bytes[way].get(layer) for run in own] for layer in layers]
-            counts += [[run.overhead.get(way, {}).get(x) for run in own] for x in overhead]
-            cells = [_count_text(per_round(of, own)) for of in counts]
+            counted = [{**run.bytes[way], **run.overhead.get(way, {})} for run in own]
+            cells = [
+                _count_text(
+                    fmean(run.per_round(of.get(key)) for run, of in zip(own, counted, strict=True))
+                )
+                for key in (*layers, *overhead)
+            ]
             rows.append([*(labels if way == "up" else [""] * len(labels)), way, *cells])
     axes = list(results.study.axes)
     return Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
-
-
-def per_round(counts: Sequence[int | None], runs: Sequence[RunResult]) -> float:
-    """The mean bytes per round and device; NaN if a run did not count them."""
-    shares = [
-        math.nan if count is None else count / (run.rounds[-1] * run.devices)
-        for count, run in zip(counts, runs, strict=True)
-    ]
-    return float(np.mean(shares))
 
 
 def _count_text(count: float) -> str:

@@ -90,6 +90,10 @@ class RunResult:
         selected: NDArray[np.float64] = found[(rounds > start * last) & (rounds <= end * last)]
         return selected
 
+    def per_round(self, count: float | None) -> float:
+        """A total of the run, per round and device; NaN if it was not counted."""
+        return math.nan if count is None else count / (self.rounds[-1] * self.devices)
+
     def axis(self, name: str) -> Sequence[float]:
         """The rounds, uplink bytes or seconds at each evaluation."""
         return {"rounds": self.rounds, "bytes": self.uplink, "seconds": self.seconds}[name]

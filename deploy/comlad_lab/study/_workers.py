@@ -100,7 +100,7 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
     dimension, compressor = prepared.objective.dimension, prepared.experiment.compressor
-    sent = 8 * result.bytes["up"]["payload"] / (result.rounds[-1] * result.devices)
+    sent = result.per_round(8 * result.bytes["up"]["payload"])
     if not isinstance(compressor, HasErrorBounds):
         return sent / dimension, math.nan
     return sent / dimension, compressor.payload_bits(prepared.width) / dimension

@@ -40,10 +40,6 @@ class _Reason(NamedTuple):
     rounds: tuple[int, int]  # the first and the last
 
 
-class DifferentModelError(ComladError):
-    """The replay of a run produced a different model."""
-
-
 def report(
     directory: Path,
     out: Path | None = None,
@@ -57,7 +53,7 @@ def report(
 
     Args:
         wait_s: How long to wait for the run to end.
-        replay: Replay the run in this process; raises DifferentModelError if the model differs.
+        replay: Replay the run in this process; raises ComladError if the model differs.
         data: The device data for the replay, as in `with_device_data`.
     """
     require(wait_s >= 0, "--wait", wait_s, "must be at least 0")
@@ -92,7 +88,7 @@ def report(
     print(encoded if as_json else f"{text}\n{page}")
     if repeated is not None and not repeated.equal:
         message = f"the replay of {directory} produced a different model"
-        raise DifferentModelError(message, code="mismatch")
+        raise ComladError(message, code="mismatch")
 
 
 def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:

@@ -74,7 +74,8 @@ def fig2() -> TheoryFigure:
                 "The error term falls as δ falls",
                 holds,
                 f"{errors[-1]:.4g} at δ = {values[-1]:g}, {errors[10]:.4g} at "
-                f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; monotone: {_yes(holds)}",
+                f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; "
+                f"monotone: {'yes' if holds else 'no'}",
             ),
             _overhead(),
         ],
@@ -111,7 +112,7 @@ def fig3() -> TheoryFigure:
                 "The error term falls as d grows",
                 holds,
                 f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
-                f"{errors[-1]:.4g} at d = 100; monotone: {_yes(holds)}",
+                f"{errors[-1]:.4g} at d = 100; monotone: {'yes' if holds else 'no'}",
             ),
             _threshold(),
             _vanishes(),
@@ -214,7 +215,3 @@ def _root(bound: Bounds) -> float:
 
 def _increases(values: Sequence[float]) -> bool:
     return all(first < second for first, second in pairwise(values))
-
-
-def _yes(holds: bool) -> str:
-    return "yes" if holds else "no"

@@ -1,12 +1,11 @@
 """The claim that transfer time explains the slowdown on slow links."""
 
 from collections.abc import Iterator
-from functools import partial
 
 import numpy as np
 
 from comlad_deploy.networks import bits_per_second
-from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
+from comlad_lab.study import Claim, Comparison, StudyResults
 
 _FREE = "unlimited"
 
@@ -25,7 +24,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         predicted = seconds[_FREE, method].copy()
         for way in ("up", "down"):
             if rate := bits_per_second(f"{way}link", table.get(f"{way}link")):
-                predicted += 8 * results.each(partial(_link_bytes, way))[link, method] / rate
+                runs = results.runs[link, method]
+                predicted += [8 * run.per_round(run.bytes[way]["link"]) / rate for run in runs]
         difference = np.abs(measured / predicted - 1)
         what = f"difference from the prediction, {method}, {link}"
         comparisons.append(Comparison(what, difference, 0.25))
@@ -35,8 +35,3 @@ def claims(results: StudyResults) -> Iterator[Claim]:
             "(criterion: within 25 %)",
             *comparisons,
         )
-
-
-def _link_bytes(way: str, run: RunResult) -> float:
-    """The link-layer bytes per round and device in one direction."""
-    return run.bytes[way]["link"] / (run.rounds[-1] * run.devices)
