@@ -8,7 +8,7 @@ from numpy.random import Generator
 
 import comlad
 from bench.cluster import run
-from bench.page import Section
+from bench.page import Cell, Section
 from comlad.audit import Draw, expected_rounds
 from comlad.experiment import Audit
 from comlad.process.allocator import keep_freed_memory
@@ -38,7 +38,7 @@ Softmax regression on the digits runs for 400 rounds with 10 devices, and a CNN 
 def measure(quick: bool) -> Section:
     """Time both engines with and without audits."""
     keep_freed_memory()  # as in `comlad run`
-    rows = []
+    rows: list[tuple[Cell, ...]] = []
     for name, tables, per_process in [("digits", _DIGITS, 1), ("cnn", _CNN, 7)][
         : 1 if quick else 2
     ]:

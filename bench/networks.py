@@ -82,11 +82,12 @@ def _gradient_loops(batches: _Batches) -> list[_Function]:
         module.zero_grad()
         torch.nn.functional.cross_entropy(module(batch[0]), batch[1]).backward()
 
+    def sequential() -> None:
+        for batch in batches:
+            gradient(modules[0], batch)
+
     threads = ThreadPoolExecutor(_CORES, initializer=torch.set_num_threads, initargs=(1,))
-    return [
-        _with_threads(_CORES, lambda: [gradient(modules[0], batch) for batch in batches]),
-        lambda: list(threads.map(gradient, modules, batches)),
-    ]
+    return [_with_threads(_CORES, sequential), lambda: [*threads.map(gradient, modules, batches)]]
 
 
 def _byzfl_loops(batches: _Batches) -> list[_Function]:

@@ -89,12 +89,12 @@ def measure_memory(quick: bool) -> Section | str:
     if psutil.virtual_memory().available < 110 * dimension:
         return "requires 11 GB of free memory"
     kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
-    tables = _experiment(8, dimension) | {
+    tables: _Tables = _experiment(8, dimension) | {
         "rounds": 2,
+        "devices": {"count": 8, "tolerate": 2, "deadline_s": 600.0},
         "problem": {"kind": kind, "dimension": dimension},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     }
-    tables["devices"]["tolerate"] = 2
     rows = []
     with TemporaryDirectory(dir=".") as spool:  # /tmp may be in memory
         for label, method, options in (

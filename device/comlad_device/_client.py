@@ -150,9 +150,9 @@ class Client:
                     connector.failed(f"{error.details()}{hint}")
                 except _UnknownStateError as error:
                     self._history = StateHistory()
-                    connector.failed(str(error))
+                    connector.failed(str(error), kind=type(error))
                 except ModelMismatchError as error:
-                    connector.failed(str(error))
+                    connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
 

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import AsyncIterator, Hashable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from time import monotonic
@@ -86,7 +86,7 @@ class Connector:
         self._since = monotonic()  # the last change of `_is_admitted`
         self._pause_s = 0.0
         self._reason = self._no_answer = "no answer" + (f" through {proxy}" if proxy else "")
-        self._logged: dict[Hashable, float] = {}  # when each kind of failure was last logged
+        self._logged: dict[object, float] = {}  # when each kind of failure was last logged
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[grpc.aio.Channel]:
@@ -113,7 +113,7 @@ class Connector:
             self._was_admitted = self._is_admitted = True
             self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
 
-    def failed(self, reason: str, kind: Hashable = None) -> None:
+    def failed(self, reason: str, kind: object = None) -> None:
         """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
         if is_error_page(reason):
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
@@ -174,7 +174,7 @@ class Connector:
             raise ServerRefusedError(f"UNAUTHENTICATED: {failure.reason}")
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
 
-    def _log(self, state: str, reason: str, kind: Hashable = None) -> None:
+    def _log(self, state: str, reason: str, kind: object = None) -> None:
         self._reason, now, kind = reason, monotonic(), kind or reason
         if now - self._logged.get(kind, -math.inf) >= _REPEAT_S:
             self._logged[kind] = now

@@ -54,7 +54,7 @@ def remaining_objects() -> list[str]:
 
 
 def in_process(out: Path) -> str:
-    """The digest of the model that the run in a directory gives in one process of the image."""
+    """Replay a run in one process inside the image, and return the model's digest."""
     mounted = f"{out / 'run'}:/run-to-repeat:ro"
     repeated = run(
         *("docker", "run", "--rm", "--network=none", f"--volume={mounted}"),
@@ -198,14 +198,14 @@ def test_resumes_after_a_device_and_the_server_were_killed(cluster: Path) -> Non
 def kill(service: str) -> None:
     """Kill a container's process, as the kernel does; after docker kill it is not restarted."""
     process = int(inspect(service, "{{.State.Pid}}"))
-    # Process ids of a remote engine would be another machine's.
+    # With a remote engine, the PID would belong to a different machine.
     command = Path(f"/proc/{process}/cmdline").read_bytes()
     assert b"cluster-server" in command or b"comlad-device" in command
     os.kill(process, 9)
 
 
 def container(service: str) -> str:
-    # Not compose ps: a loop of these would take a core from the cluster.
+    # Polling compose ps would take a whole core away from the cluster.
     label = "--filter=label=com.docker.compose"
     project = f"{label}.project={SETTINGS['COMPOSE_PROJECT_NAME']}"
     return run("docker", "ps", "--all", "--quiet", project, f"{label}.service={service}").strip()

@@ -1,4 +1,4 @@
-"""Options in the scripts of the image and in health checks exist."""
+"""The image's scripts and the health checks use only options that exist."""
 
 import re
 import shlex

@@ -131,7 +131,7 @@ def test_limits_memory_and_rights_of_every_container() -> None:
         assert service["read_only"] is True, name
         assert service["cap_drop"] == ["ALL"], name
         assert service["security_opt"] == ["no-new-privileges:true"], name
-        # Root, to change the owner of files; without a network.
+        # Containers that need root to change file ownership have no network access.
         if service.get("user") == "0:0":
             assert service["network_mode"] == "none", name
 

@@ -1,4 +1,4 @@
-"""The Grafana dashboard and the queries of docs/operations.md ask for metrics that servers have."""
+"""The Grafana dashboard and the queries of docs/operations.md use only metrics that exist."""
 
 import json
 import re
@@ -18,7 +18,7 @@ DRAWN = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["ta
 PAGE = (ROOT / "docs" / "operations.md").read_text("utf-8")
 TABLE = PAGE.partition("| query | result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
-# What Prometheus adds to each sample.
+# The labels that Prometheus adds to each sample.
 ADDED = {"instance", "job"}
 
 

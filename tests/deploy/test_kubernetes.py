@@ -83,7 +83,7 @@ def option(pod: dict[str, Any], name: str) -> str:
 
 @pytest.fixture
 def written(tmp_path: Path) -> Path:
-    """The directory of the command, with a namespace that YAML could take for a number."""
+    """The command's output directory, with a namespace that YAML could mistake for a number."""
     main(["kubernetes", "--devices=10", "--byzantine=2", "--namespace=28", f"--out={tmp_path}/k"])
     return tmp_path / "k"
 

@@ -39,7 +39,7 @@ class Mine(Plain): ...
 
 
 def run(script: str, directory: Path) -> str:
-    """The output of a script of the page, with an image and namespaces of this test."""
+    """Run a script from the documentation with this test's image and namespaces."""
     script = script.replace(
         "comlad kubernetes", "comlad kubernetes --image comlad:test --namespace comlad"
     )
@@ -60,7 +60,7 @@ def run(script: str, directory: Path) -> str:
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The working directory of all tests, whose runs are side by side."""
+    """The working directory of all tests, whose runs are concurrent."""
     options = "comlad:test --network host --build-arg PYTHON_IMAGE --build-arg PIP_INDEX_URL"
     options += " --build-arg PIP_EXTRA_INDEX_URL --build-arg PIP_TRUSTED_HOST"
     run(f"{re.sub(r'comlad:[0-9.]+', options, BUILD)}$KUBERNETES_LOAD comlad:test", ROOT)
@@ -70,8 +70,8 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def results(directory: Path, namespace: str = "comlad") -> dict[str, Any]:
-    """Wait until all Jobs are complete; the summary of the run."""
-    # After a failure the cluster is gone, and with it the reason.
+    """Wait until all Jobs are complete, and return the run's summary."""
+    # Collect the logs now, because the cluster is deleted after a failure.
     logs = "kubectl -n comlad logs --tail 2 --prefix -l app.kubernetes.io/name=comlad >&2"
     state = "kubectl -n comlad events --types Warning | tail; kubectl -n comlad get pods,pvc"
     script = f"trap 'set +e; {logs}; {state}; exit 1' ERR\nrm -rf out\n{RESULTS}"
@@ -83,7 +83,7 @@ def test_a_run_is_corrected_outlasts_its_pods_and_is_replaced(directory: Path) -
     def kubectl(words: str) -> str:
         return run(f"kubectl -n comlad {words}", directory)
 
-    # A mistake that only the server finds, which has the data.
+    # Only the server can detect this mistake, because it has the data.
     mistaken = RUN.replace("--byzantine 2", "--byzantine 2 --set compressor.keep=9999")
     run(mistaken.replace("--devices 10", "--devices 5"), directory)
     kubectl("wait --for=jsonpath={.status.replicas}=1 statefulset/comlad-server")
@@ -115,7 +115,7 @@ def test_devices_get_python_files_and_their_own_data(directory: Path) -> None:
     experiment = files_in(PAGE)["sites.toml"] + 'estimator = { kind = "./mine.py:Mine" }\n'
     (directory / "sites.toml").write_text(experiment)
     (directory / "mine.py").write_text(ESTIMATOR)
-    # The storage of kind has no other mode.
+    # kind's storage supports only this access mode.
     one_node = "sed s/ReadWriteMany/ReadWriteOnce/ sites/data.yaml | kubectl apply -f -"
 
     run(OWN_DATA.replace("kubectl apply -f sites/data.yaml", one_node), directory)

@@ -1,4 +1,4 @@
-"""Attempts to connect: in any order of start, their pauses, and their lines in the log."""
+"""Connection attempts: start order, backoff and logging."""
 
 import asyncio
 import random

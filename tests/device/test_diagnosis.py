@@ -29,7 +29,7 @@ DAY = timedelta(days=1)
 
 @contextmanager
 def server(directory: Path | None) -> Iterator[str]:
-    """A bare gRPC server with these keys, whether they are any good or not; its address."""
+    """Start a bare gRPC server with possibly invalid keys, and yield its address."""
     with ThreadPoolExecutor(1) as threads:
         bare = grpc.server(threads)
         if directory is None:

@@ -1,4 +1,4 @@
-"""Reports are made beside the rounds, which do not wait for them."""
+"""Reports are computed in the background, so rounds do not wait for them."""
 
 import asyncio
 from collections.abc import Callable
