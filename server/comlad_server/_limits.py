@@ -173,7 +173,7 @@ class CallLimit:
         most = _MAX_CALLS * identity.count
         if self._open[identity] >= most:
             raise MessageError(
-                f"too many concurrent calls with the certificate of {identity}: the limit is {most}",
+                f"the certificate of {identity} has reached its limit of {most} concurrent calls",
                 Status.RESOURCE_EXHAUSTED,
                 code="unavailable",
             )

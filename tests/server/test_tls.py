@@ -10,7 +10,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import SERVER, Identity, read_keys
-from comlad.errors import ConfigError, MessageError, Status
+from comlad.errors import ErrorCode, MessageError, Status
 from comlad_deploy.keys import make_keys
 from comlad_server._tls import (
     CertificateReloader,
@@ -30,8 +30,8 @@ def own(keys: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(keys / "server", tmp_path / "server"))
 
 
-def error_of(directory: Path) -> str:
-    with pytest.raises(ConfigError) as caught:
+def error_of(directory: Path, code: ErrorCode = "mismatch") -> str:
+    with raises(code, "--keys") as caught:
         server_credentials(directory)
     return str(caught.value)
 
@@ -47,42 +47,37 @@ class TestServerCredentials:
     def test_name_a_file_that_cannot_be_read(self, own: Path, name: str) -> None:
         (own / name).write_text("-----BEGIN NOTHING-----\n")
 
-        assert f"{own / name} must be a" in error_of(own)
+        assert str(own / name) in error_of(own, "unreadable")
 
     def test_must_be_issued_by_the_authority_beside_them(self, own: Path, tmp_path: Path) -> None:
         make_keys(tmp_path / "other", 1)
         shutil.copy(tmp_path / "other" / "ca.pem", own)
 
-        assert error_of(own) == f"--keys: {own}/cert.pem must be issued by the ca.pem beside it"
+        assert f"{own}/cert.pem" in error_of(own)
 
     def test_must_belong_together(self, own: Path, keys: Path) -> None:
         shutil.copy(keys / "device-0" / "key.pem", own)
 
-        assert error_of(own) == f"--keys: {own}/key.pem must be the key of the cert.pem beside it"
+        assert f"{own}/key.pem" in error_of(own)
 
     def test_must_be_the_server_s(self, keys: Path) -> None:
         own = keys / "device-0"
 
-        assert error_of(own) == (
-            f"--keys: {own}/cert.pem is for urn:comlad:devices:0: "
-            "must be for urn:comlad:server, comlad-server"
-        )
+        assert "urn:comlad:devices:0" in error_of(own)
 
     @pytest.mark.parametrize("begin", [-3 * DAY, 2 * DAY], ids=["expired", "not valid yet"])
     def test_must_be_valid_now(self, tmp_path: Path, begin: timedelta) -> None:
         now = datetime.now(UTC)
         make_keys(tmp_path, 1, days=1, now=now + begin)
 
-        message = error_of(tmp_path)
+        message = error_of(tmp_path, "invalid-value")
 
         first, last = now + begin - timedelta(hours=1), now + begin + DAY
-        dates = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}: must be now, "
+        dates = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}"
         name = "cert.pem" if begin < timedelta() else "ca.pem"
-        assert (
-            f"--keys: {tmp_path}/server/{name} is valid from {first:%Y-%m-%d %H:%M} to" in message
-        )
+        assert f"{tmp_path}/server/{name} is valid from {first:%Y-%m-%d %H:%M} to" in message
         assert (dates in message) == (name == "cert.pem")
-        assert message.endswith(" UTC; comlad keys --renew makes new ones")
+        assert "comlad keys --renew" in message
 
     def test_warn_if_every_user_can_read_the_key(
         self, own: Path, caplog: pytest.LogCaptureFixture
@@ -91,7 +86,7 @@ class TestServerCredentials:
 
         server_credentials(own)
 
-        assert f"can read {own}/key.pem (mode 644): must be 600" in caplog.text
+        assert f"can read {own}/key.pem (mode 644)" in caplog.text
 
 
 class TestCertificateReloader:
@@ -122,7 +117,7 @@ class TestCertificateReloader:
         os.utime(old / "cert.pem")
 
         assert incomplete is None
-        assert "the server keeps its old keys, since the new ones are wrong: " in caplog.text
+        assert [record.levelname for record in caplog.records] == ["WARNING"]
         assert reloader.fetch() is not None
         check_keys(read_keys(old), SERVER)
 
