@@ -57,7 +57,6 @@ def write_checkpoint(
 
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
-    """Read the header and the arrays of a checkpoint."""
     try:
         with path.open("rb") as file:
             _check_digest(file)
@@ -89,7 +88,6 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
 
 
 def remove_checkpoint(path: Path) -> None:
-    """Remove a checkpoint with its model."""
     path.unlink(missing_ok=True)
     path.with_suffix(".npy").unlink(missing_ok=True)
 

@@ -60,7 +60,6 @@ class LateDevices:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
 
     def told(self, devices: Collection[int]) -> None:
-        """Record that these devices received Finished."""
         if late := sorted(self._devices.intersection(devices)):
             self._observe({"event": "told", "devices": late})
             self._devices.difference_update(late)

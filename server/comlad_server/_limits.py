@@ -98,7 +98,6 @@ class StragglerPolicy:
         self._backoff = ExponentialBackoff(devices.deadline_s, longest_s)
 
     def deadline_missed(self, devices: Collection[int], now: float) -> None:
-        """Excuse devices that missed a deadline."""
         self._backoff.suspend(devices, now)
 
     def awaited(self, connected: set[int], now: float) -> set[int]:

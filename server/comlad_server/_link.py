@@ -28,8 +28,7 @@ class LinkCounter:
 
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        addresses = stream.addresses
-        stream.interface = name = _find_interface(*addresses) if addresses else None
+        stream.interface = name = _find_interface(*stream.tcp.addresses) if stream.tcp else None
         if name is None:
             return
         # Keep devices whose stream has ended: their packets may still be in flight.

@@ -107,7 +107,6 @@ class Peers:
             self._have_changed = True
 
     def note_join(self, devices: Iterable[int], call: Call) -> None:
-        """Record the certificate with which these devices joined."""
         self._joined |= dict.fromkeys(devices, call)
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:

@@ -90,7 +90,6 @@ class Recorder:
             self._checkpoints.write_if_due(self._session, at_the_end=True)
 
     def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
-        """Add the metrics to a record."""
         started = time.perf_counter()
         metrics = evaluation()
         self._evaluation_seconds = time.perf_counter() - started
@@ -132,7 +131,6 @@ class CheckpointWriter:
 
     @property
     def is_writing(self) -> bool:
-        """True while a checkpoint is being written."""
         return self._writing is not None and not self._writing.done()
 
     def write_if_due(self, session: Session, *, at_the_end: bool = False) -> None:

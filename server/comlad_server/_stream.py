@@ -105,11 +105,6 @@ class Stream:
         """True while a round is queued or partly sent, and so reads its model."""
         return self._next is not None or self._current is not None
 
-    @property
-    def addresses(self) -> tuple[str, str] | None:
-        """The IP addresses of the server's and the peer's end; None without a counter."""
-        return None if self.tcp is None else self.tcp.addresses
-
     def _wake_writer(self) -> None:
         if self._writer is None or self._writer.done():
             self._writer = asyncio.create_task(self._write_all())

@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 # A device process needs two calls: its stream, and one to fetch data.
 # 2000 idle calls used 45 MB without this limit, and 5 MB with it.
 _CALLS_PER_CONNECTION = 4
-# Spare connections for watchers, health checks, reconnecting devices and peers that have not joined.
+# Spare connections for watchers, health checks, reconnecting devices and new peers.
 _MORE_CONNECTIONS = 128
 # Each connection uses its socket and a duplicate descriptor for counting bytes.
 _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
@@ -25,7 +25,6 @@ _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
 def transport_options(
     prepared: Prepared, max_connections: int, keepalive_s: float
 ) -> list[tuple[str, int]]:
-    """The options of a gRPC server that serves an experiment."""
     largest = transport_bound(prepared)
     return [
         # A second server must fail to listen on the port, not share it.
@@ -56,7 +55,6 @@ def transport_options(
 
 
 def cannot_listen(option: str, address: str) -> ConfigError:
-    """The error for an address that cannot be bound."""
     message = (
         f"cannot listen on {address} ({option}): the port is in use, or the address is not local"
     )

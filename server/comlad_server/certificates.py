@@ -58,8 +58,9 @@ def check_keys(keys: Keys, identity: Identity) -> x509.Certificate:
         certificate.verify_directly_issued_by(ca)
     except (InvalidSignature, ValueError, TypeError) as error:
         raise _bad_file(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
-    if (names := _names(certificate)) != _expected(identity):
-        problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(_expected(identity))}"
+    expected = [identity.uri, SERVER_NAME] if identity == SERVER else [identity.uri]
+    if (names := _names(certificate)) != expected:
+        problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(expected)}"
         raise _bad_file(directory / "cert.pem", problem, "mismatch")
     return certificate
 
@@ -152,7 +153,3 @@ def _names(certificate: x509.Certificate) -> list[str]:
         return []
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     return [*uris, *names.get_values_for_type(x509.DNSName)]
-
-
-def _expected(identity: Identity) -> list[str]:
-    return [identity.uri, SERVER_NAME] if identity == SERVER else [identity.uri]

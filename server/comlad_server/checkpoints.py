@@ -219,7 +219,6 @@ def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
 
 
 def _file_digests(experiment: Experiment) -> dict[str, str]:
-    """The SHA-256 of each Python file of the experiment."""
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
 
 

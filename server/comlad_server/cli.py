@@ -105,7 +105,6 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _set_memory(prepared: Prepared, spool: Path | None) -> None:
-    """Configure the allocator and the spool directory for large replies."""
     try:
         spool_to(spool)
     except OSError as error:

@@ -22,7 +22,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays, Objective, Pretrained
 from comlad.runs import RoundRecord
-from comlad_server._checkpoint_files import save_model
+from comlad_server._checkpoint_files import replacing, save_model
 from comlad_server._sent_rounds import SENT_ROUNDS, SentRounds
 from comlad_server.audit_files import chained, last_link, remove_audits
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
@@ -180,7 +180,6 @@ class Results:
             raise ConfigError(message, key="--out", code="unavailable") from error
 
     def _rewind(self, resumed: Checkpoint, experiment: Experiment) -> None:
-        """Remove the rounds after a checkpoint."""
         self._rounds.seek(0)
         kept = _count_lines(self._rounds, resumed.rounds_bytes)
         if kept != resumed.snapshot.round:
@@ -272,7 +271,5 @@ def _count_lines(file: FileIO, size: int | None) -> int:
 
 
 def _replace_file(path: Path, text: str) -> None:
-    """Replace a file atomically."""
-    draft = path.with_name(f"{path.name}.draft")
-    draft.write_text(text, "utf-8")
-    draft.replace(path)
+    with replacing(path) as file:
+        file.write(text.encode())

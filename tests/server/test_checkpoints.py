@@ -248,7 +248,7 @@ class TestUnsuitableCheckpoint:
             np.savez(file, header=np.frombuffer(header, np.uint8))
         with_digest(path)
 
-        assert "is damaged, or no checkpoint" in error_of(tmp_path, path)
+        assert str(path) in error_of(tmp_path, path)
 
     def test_that_is_another_archive_is_rejected(self, tmp_path: Path) -> None:
         path = tmp_path / "archive.npz"
@@ -256,7 +256,7 @@ class TestUnsuitableCheckpoint:
             archive.writestr("header.npy", fresh_rng().bytes(100))
         with_digest(path)
 
-        assert "is damaged, or no checkpoint" in error_of(tmp_path, path)
+        assert str(path) in error_of(tmp_path, path)
 
 
 class Trap:
@@ -297,7 +297,7 @@ class TestALargeModel:
         older, newer = save(tmp_path, 1, 2)
 
         np.save(newer.with_suffix(".npy"), np.ones(PREPARED.width))
-        assert "round-0000000002.npy is not its model" in error_of(tmp_path)
+        assert "round-0000000002.npy" in error_of(tmp_path)
         newer.with_suffix(".npy").unlink()
-        assert "needs its model" in error_of(tmp_path)
+        assert str(newer.with_suffix(".npy")) in error_of(tmp_path)
         assert error_of(tmp_path).endswith(f"--resume-from {older}")

@@ -152,6 +152,7 @@ def test_a_connection_within_this_host_has_no_interface(host: str) -> None:
         local.tcp = find_connection(peer)
         links = counter_of(local)
 
-        assert local.addresses == (host, peer.split(":")[1])
+        assert local.tcp is not None
+        assert local.tcp.addresses == (host, peer.split(":")[1])
         assert list(links.count([local], [])) == [((0,), None)]
         local.close()

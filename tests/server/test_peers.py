@@ -152,10 +152,10 @@ def incomplete(keys: Path) -> bytes:
 
 
 WRONG: dict[Callable[[Path], bytes], str] = {
-    older: "has number 1: must be at least 2",
-    of_another_authority: "must be signed by the authority of the ca.pem beside it",
-    tampered: "must be signed by the authority of the ca.pem beside it",
-    incomplete: "must be a certificate revocation list",
+    older: "(number 1)",
+    of_another_authority: "signed",
+    tampered: "signed",
+    incomplete: "not a certificate revocation list",
 }
 
 
@@ -175,7 +175,7 @@ def test_keeps_its_list_if_the_new_one_is_wrong(
 
     follow(peers, test)
 
-    assert "the server keeps its old list of revoked keys: " in caplog.text
+    assert "crl.pem" in caplog.text
     assert refusal(peers, keys / "device-1") is not None
 
 

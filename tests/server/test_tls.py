@@ -151,7 +151,7 @@ class TestTransport:
         with caplog.at_level(logging.WARNING):
             choose_transport("0.0.0.0:5757", None, True)
 
-        assert "whoever reaches 0.0.0.0:5757 can be any device" in caplog.text
+        assert "0.0.0.0:5757" in caplog.text
 
 
 class Call:

@@ -58,7 +58,6 @@ class TlsKeys:
         self._update()
 
     def context(self) -> ssl.SSLContext:
-        """The TLS context for a new connection."""
         self._update()
         return self._context
 

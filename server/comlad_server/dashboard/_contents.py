@@ -86,7 +86,6 @@ def _medians(claims: Sequence[Mapping[str, Any]]) -> dict[str, float]:
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:
-    """The mean measurements of each device in these rounds."""
     return {
         name: _mean_distances(lists) if name == "distance" else [*map(_mean, *lists)]
         for name in ("distance", "seconds")

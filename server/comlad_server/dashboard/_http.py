@@ -75,7 +75,6 @@ class DashboardServer:
             listener.close()
 
     def wait_for_streams(self, timeout_s: float) -> None:
-        """Wait until all event streams have ended."""
         end = time.monotonic() + timeout_s
         while self.streams and time.monotonic() < end:
             time.sleep(0.02)

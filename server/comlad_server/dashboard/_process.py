@@ -111,7 +111,6 @@ class Dashboard:
         self._listener.close()
 
     def wait(self) -> None:
-        """Wait until the process exits."""
         if self._process is not None:
             self._process.wait()
 
@@ -132,7 +131,6 @@ class Dashboard:
 
     @contextmanager
     def served(self, run: Path | None, root: Path | None = None) -> Iterator[None]:
-        """Serve the dashboard while the block runs."""
         self.start(run, root)
         try:
             yield
@@ -172,7 +170,6 @@ class RunLink:
         self.is_over.set()
 
     def is_healthy(self) -> bool:
-        """Return True if devices can connect."""
         return bool(self._ask()["is_healthy"])
 
     def status(self) -> dict[str, Any] | None:
@@ -193,7 +190,6 @@ class RunLink:
 
 
 def listening(address: str) -> socket.socket:
-    """Open a listening socket on HOST:PORT."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -152,7 +152,6 @@ def _next_s(started_s: float) -> float:
 
 
 def _changed(directory: Path) -> _Times:
-    """The modification times of the run's files."""
     files = (directory / "rounds.jsonl", directory / "summary.json")
     return tuple([file.stat().st_mtime_ns if file.exists() else 0 for file in files])
 

@@ -80,7 +80,6 @@ class EventLog:
         self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
 
     def observe(self, event: Event) -> None:
-        """Write an event to the log."""
         if "reason" in event:
             event = event | {"reason": printable(event["reason"])}
         match event["event"]:

@@ -40,7 +40,6 @@ class Operations:
             self._tracker.observe({"event": "round", "record": record})
 
     def observe_start(self, address: str, metrics: str | None) -> None:
-        """Announce the addresses of the server and of its metrics."""
         self.observe({"event": "listening", "address": address})
         if metrics is not None:
             self.observe({"event": "metrics", "address": metrics})

@@ -1,6 +1,6 @@
 """Prometheus metrics, computed from the run's status at each scrape."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -17,6 +17,8 @@ from comlad_server.operations._tracker import StatusTracker
 # The standard library's backlog of 5 is too small for many concurrent scrapes.
 _WAITING_CONNECTIONS = 128
 
+_Family = type[CounterMetricFamily] | type[GaugeMetricFamily]
+_Values = Mapping[str, float]
 _CLAIMS = {
     "samples": "Number of training samples, as reported by the device.",
     "loss": "Latest loss on the device's held-out data, as reported by the device.",
@@ -31,14 +33,9 @@ class MetricsCollector(Collector):
         self._tracker = tracker
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the current metrics."""
         status = self._tracker.status()
         yield from _run_metrics(status)
         yield from _device_metrics(status)
-
-    def describe(self) -> tuple[()]:
-        """Describe no metrics, so that registration does not trigger a collection."""
-        return ()
 
 
 @contextmanager
@@ -90,37 +87,26 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
         text = "The round from which the newest checkpoint continues."
         yield GaugeMetricFamily("comlad_checkpoint_round", text, value=status.checkpoint_round)
     text = "Duration of the closed rounds by phase."
-    seconds = CounterMetricFamily("comlad_round_seconds", text, labels=["phase"])
-    for phase, duration in status.phases.items():
-        seconds.add_metric([phase], duration)
-    yield seconds
+    yield _labelled(CounterMetricFamily, "comlad_round_seconds", text, "phase", status.phases)
     text = "Bytes of all devices by layer; up is from device to server."
     layers = CounterMetricFamily("comlad_bytes", text, labels=["layer", "direction"])
     for direction, counts in status.bytes.items():
         for layer, count in counts.items():
             layers.add_metric([layer, direction], count)
     yield layers
-    faults = CounterMetricFamily("comlad_faults", "Faults by kind.", labels=["kind"])
-    for kind, count in status.faults.items():
-        faults.add_metric([kind], count)
-    yield faults
+    yield _labelled(CounterMetricFamily, "comlad_faults", "Faults by kind.", "kind", status.faults)
     if status.audited:
         text = "Updates recomputed by audits."
         yield CounterMetricFamily("comlad_audits", text, value=status.audited)
     text = "When a certificate expires, as Unix time."
     name = "comlad_certificate_expiration_timestamp_seconds"
-    certificates = GaugeMetricFamily(name, text, labels=["certificate"])
-    for holder, expires in status.certificates.items():
-        certificates.add_metric([holder], expires)
-    yield certificates
+    yield _labelled(GaugeMetricFamily, name, text, "certificate", status.certificates)
 
 
 def _device_metrics(status: RunStatus) -> Iterator[Metric]:
-    devices = GaugeMetricFamily("comlad_devices", "Devices by state.", labels=["state"])
-    devices.add_metric(["expected"], len(status.devices))
-    devices.add_metric(["connected"], status.connected)
-    devices.add_metric(["late"], sum(device.late for device in status.devices))
-    yield devices
+    late = sum(device.late for device in status.devices)
+    states = {"expected": len(status.devices), "connected": status.connected, "late": late}
+    yield _labelled(GaugeMetricFamily, "comlad_devices", "Devices by state.", "state", states)
     text = "1 for a device that an audit has excluded."
     caught = GaugeMetricFamily("comlad_caught", text, labels=["device", "reason"])
     for device in status.devices:
@@ -129,14 +115,16 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
     if caught.samples:
         yield caught
     text = "Rounds in which a device's reply was accepted."
-    participation = CounterMetricFamily("comlad_participation", text, labels=["device"])
-    for device in status.devices:
-        participation.add_metric([str(device.device)], device.accepted)
-    yield participation
+    accepted = {str(device.device): device.accepted for device in status.devices}
+    yield _labelled(CounterMetricFamily, "comlad_participation", text, "device", accepted)
     for claim, text in _CLAIMS.items():
-        claims = GaugeMetricFamily(f"comlad_claimed_{claim}", text, labels=["device"])
-        for device in status.devices:
-            if (number := device.claimed.get(claim)) is not None:
-                claims.add_metric([str(device.device)], number)
-        if claims.samples:
-            yield claims
+        claims = {str(each.device): each.claimed.get(claim) for each in status.devices}
+        if values := {device: value for device, value in claims.items() if value is not None}:
+            yield _labelled(GaugeMetricFamily, f"comlad_claimed_{claim}", text, "device", values)
+
+
+def _labelled(kind: _Family, name: str, text: str, label: str, values: _Values) -> Metric:
+    family = kind(name, text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family

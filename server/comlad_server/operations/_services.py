@@ -115,7 +115,6 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self._run_is_over = asyncio.Event()
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Register the health and the reflection service."""
         health_pb2_grpc.add_HealthServicer_to_server(self, server)
         names = (_TRAINING, _WATCH, _HEALTH, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)

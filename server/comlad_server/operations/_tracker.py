@@ -46,14 +46,12 @@ class StatusTracker:
         self._reasons: dict[int, str] = {}  # including those not yet recorded
 
     def observe(self, event: Event) -> None:
-        """Update the status."""
         with self._lock:
             self._update_run(event)
             self._update_devices(event)
             self.changes += 1
 
     def status(self) -> RunStatus:
-        """Return the current status."""
         with self._lock:
             status = RunStatus.of(self._totals, self._name, self._rounds, self._state, self._reason)
             return status._replace(
