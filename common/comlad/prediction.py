@@ -1,8 +1,4 @@
-"""The trained model of a run: model.json, and predictions for new samples.
-
-model = load_model("out/my-run")
-model.predict("new.csv").labels
-"""
+"""Use the trained model of a run: `load_model("out/my-run").predict("new.csv").labels`."""
 
 import json
 import logging
@@ -18,14 +14,16 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from comlad.config import error_context, load_parts, read_toml, require
+from comlad.config import error_context, load_parts, read_toml
 from comlad.datasets import (
     SCALE_KEYS,
     Encoding,
     SampleData,
     Samples,
+    data_error,
     evaluation_data,
     far_columns,
+    listed,
     read_new_samples,
 )
 from comlad.errors import ConfigError, describe_exception
@@ -38,10 +36,10 @@ __all__ = ["Model", "Prediction", "describe_model", "load_model"]
 
 logger = logging.getLogger(__name__)
 
-# The factor by which the range of unscaled samples may differ from that in the run.
+# Warn if the range of unscaled samples differs from the range in training by more than this factor.
 _MAX_FACTOR = 20
-# Keys of [problem] about the training data, which a prediction must not need.
-_DATA_KEYS = {"data", "test", "label", "owner", "standardize", "columns", "shape", *SCALE_KEYS}
+# The keys of [problem] that describe the training data, which a prediction must not depend on.
+_DATA_KEYS = {"data", "test", "label", "owner", "standardize", "columns", "shape", "class_weights"}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,13 +47,13 @@ class Prediction:
     """The predictions of a model for m samples.
 
     Args:
-        labels: Classes as whole numbers, truth values or strings, or numbers in the unit of the
-            training labels; shape (m,).
+        labels: The predicted classes (integers, booleans or strings), or regression outputs in the
+            unit of the training labels; shape (m,).
         probabilities: The softmax of the outputs, shape (m, K); None in a regression.
-        metrics: "accuracy" and "balanced_accuracy", or "r2" and "rmse"; empty unless each sample
-            has a label that the model could predict.
-        recall: By class, the fraction of its samples that are classified correctly; likewise.
-        unscored: The reason why there are no metrics; empty if there are.
+        metrics: "accuracy" and "balanced_accuracy", or "r2" and "rmse". Empty unless every sample
+            has a label that the model knows.
+        recall: The recall of each class; empty if `metrics` is.
+        unscored: The reason why `metrics` is empty, if it is.
     """
 
     labels: NDArray[Any]
@@ -67,15 +65,15 @@ class Prediction:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
-    """A trained model with all that is needed to apply it.
+    """A trained model together with its preprocessing.
 
     Args:
-        problem: The problem, without its data.
-        objective: Computes the outputs.
-        encoding: Columns, scales and classes.
-        parameters: x_T.
-        largest: The largest absolute input among the run's held-out samples; None without any, or
-            if they are standardized.
+        problem: The problem's settings, without its data.
+        objective: Computes the model's outputs.
+        encoding: The columns, scales and classes.
+        parameters: The final parameters, x_T.
+        largest: The largest absolute input value in the run's held-out samples; None if there were
+            none, or if they were standardized.
     """
 
     problem: SampleData
@@ -85,16 +83,16 @@ class Model:
     largest: float | None = None
 
     def predict(self, samples: Any) -> Prediction:
-        """Predict the labels of samples, in the units of the training data.
+        """Predict labels for raw samples, which must have the same units as the training data.
 
-        Logs a warning if they seem to have other units, or if their predictions affect each other.
+        Logs a warning if the units seem to differ, or if samples affect each other's predictions.
 
         Args:
-            samples: A source as in the key `data`, such as the path of a .csv file; a DataFrame;
-                or an array of shape (m, …). Tables may have more columns, in any order.
+            samples: Any source that the key `data` accepts, such as a .csv file; a DataFrame; or an
+                array of shape (m, …). Tables may have extra columns, in any order.
 
         Raises:
-            ConfigError: The samples cannot be read, or do not fit the model.
+            ConfigError: The samples cannot be read or do not fit the model.
         """
         encoding = self.encoding
         source, found = self._read(samples)
@@ -103,7 +101,7 @@ class Model:
         if found.has_labels:
             try:
                 known, unscored = encoding.coded(source, found.labels), ""
-            except ConfigError as error:  # a label of no class is no reason not to predict
+            except ConfigError as error:  # an unknown label only prevents scoring
                 unscored = str(error)
         arrays = self.problem.encoded(encoding, features, known)
         outputs = self._outputs(arrays["features"])
@@ -118,19 +116,18 @@ class Model:
         return Prediction(encoding.decoded(outputs), probabilities, metrics, recall, unscored)
 
     def to_sklearn(self) -> Any:
-        """A fitted LogisticRegression or LinearRegression of scikit-learn, for unscaled rows.
+        """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
 
-        It needs no comlad. The scales are part of its coefficients.
-
-        Raises:
-            ConfigError: The model is not linear in the columns of a table.
+        The estimator takes raw rows, because standardization is folded into its coefficients. It
+        does not depend on comlad. Raises ConfigError unless the model is linear and tabular.
         """
         from sklearn.linear_model import LinearRegression, LogisticRegression
 
         problem, encoding = self.problem, self.encoding
-        require(len(encoding.shape) == 1, "shape", encoding.shape, "must be that of a table's row")
-        if not isinstance(problem, LinearProblem) or getattr(problem, "unit_rows", False):
-            raise ConfigError("the model must be linear: no network, and without unit_rows")
+        is_tabular = len(encoding.shape) == 1 and not getattr(problem, "unit_rows", False)
+        if not isinstance(problem, LinearProblem) or not is_tabular:
+            message = "only linear models on tabular data, without unit_rows, can be converted"
+            raise ConfigError(message, code="conflict")
         coefficients = problem.coefficients(self.parameters, encoding.shape[0])
         means, factors = _affine(encoding)
         weights = coefficients[:-1].T * factors
@@ -141,7 +138,7 @@ class Model:
             weights, bias = weights[0] * unit, encoding.decoded(bias[None])[0]
         else:
             estimator = LogisticRegression()
-            # scikit-learn's metrics expect probabilities in the ascending order of the classes.
+            # scikit-learn's metrics expect probabilities in ascending class order.
             order = np.argsort(encoding.class_values)
             estimator.classes_ = encoding.class_values[order]
             weights, bias = weights[order], bias[order]
@@ -157,37 +154,40 @@ class Model:
         try:
             with restoring_torch_threads(), threadpool_limits(1):  # as in the run
                 outputs = self.objective.outputs(self.parameters, inputs)
-        except Exception as error:  # of a person's network, such as a code without an embedding
-            reason = f"the model must accept these samples ({describe_exception(error)})"
-            raise ConfigError(reason) from error
+        except Exception as error:  # from a custom network, such as an index outside an embedding
+            message = f"the model failed on these samples ({describe_exception(error)})"
+            raise ConfigError(message, key="data", code="failed") from error
         if outputs is None:
-            raise ConfigError("the network must have an output for each class, or one for a number")
+            message = "predictions require one output per class, or a single regression output"
+            raise ConfigError(message, key="model", code="mismatch")
         if not np.isfinite(outputs).all():
-            raise ConfigError("the model's outputs are not finite: the run has diverged")
+            raise ConfigError(
+                "the model's outputs are not finite: the run diverged", code="diverged"
+            )
         return outputs
 
     def _warnings(
         self, features: NDArray[Any], inputs: NDArray[Any], outputs: NDArray[Any]
     ) -> Iterator[str]:
-        """Check arranged features, the same as the model gets them, and its outputs."""
+        """Warn about the raw `features`, their encoded form `inputs`, and the model's `outputs`."""
         if far := far_columns(self.encoding, features):
-            yield f"{far}: values are far from those in training: must have the same unit"
+            yield f"{far}: the values are far outside the training range; check the units"
         if self.largest:
             factor = (largest := _largest(inputs)) / self.largest
             if factor > _MAX_FACTOR or (features.ndim > 2 and factor < 1 / _MAX_FACTOR):
                 yield (
-                    f"the model gets values up to {largest:.3g}, in the run {self.largest:.3g}: "
-                    "must have the same range; only images of type uint8 are divided by 255"
+                    f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
+                    "use the same range (only uint8 images are divided by 255)"
                 )
         alone = self._outputs(inputs[[0, 0]])[0]
         if not np.allclose(alone, outputs[0], rtol=0.01, atol=0.01):
             yield (
-                "the prediction for a sample depends on the others, as with BatchNorm: they must "
-                "be many and mixed as in training, or the network must have GroupNorm"
+                "predictions depend on the other samples in the batch, as with BatchNorm; pass "
+                "many samples that are mixed as in training, or use GroupNorm"
             )
 
     def _read(self, samples: Any) -> tuple[str, Samples]:
-        """The samples, and their name for errors."""
+        """Return a name for error messages, and the samples."""
         columns = self.encoding.columns
         if isinstance(samples, str | PathLike):
             source = load_parts({"data": fspath(samples)})["data"]
@@ -195,8 +195,8 @@ class Model:
         if columns is not None and hasattr(samples, "columns"):
             if hasattr(samples, "iloc") and not {*columns} <= {*samples.columns}:
                 samples = samples.rename(columns=lambda name: str(name).strip())  # as in a file
-            lacking = [name for name in columns if name not in samples.columns]
-            require(not lacking, "columns that the samples lack", lacking, "must be none")
+            if missing := [name for name in columns if name not in samples.columns]:
+                raise data_error("samples", f"missing columns: {listed(missing)}", "missing")
             table, samples = samples, np.asarray(samples[list(columns)])
             if self.encoding.label in table.columns:
                 with suppress(ConfigError):  # some labels are missing
@@ -207,17 +207,18 @@ class Model:
 
 @restoring_torch_threads()
 def load_model(directory: str | Path) -> Model:
-    """Load the final model of a run; of a network from a Python file, that file is run.
+    """Load the final model of a run. If a Python file defines the network, it is executed.
 
     Args:
-        directory: Where `comlad run` or `comlad-server` wrote the results.
+        directory: The output directory of `comlad run` or `comlad-server`.
 
     Raises:
-        ConfigError: The directory has no model that predicts labels.
+        ConfigError: The directory contains no model that predicts labels.
     """
     directory = Path(directory)
     if not (file := directory / "model.json").is_file():
-        raise ConfigError(f"{directory}: has no model.json: must be of an ended run on samples")
+        hint = "it is written when a classification or regression run finishes"
+        raise ConfigError(f"{file} does not exist; {hint}", code="unreadable")
     with reading(file):
         description = json.loads(file.read_text("utf-8"))
         encoding = Encoding.from_json(description)
@@ -225,13 +226,14 @@ def load_model(directory: str | Path) -> Model:
         parameters = np.load(directory / "model.npy", allow_pickle=False)
     table = read_toml(directory / "experiment.toml").get("problem", {})
     with error_context(f"{directory / 'experiment.toml'}: [problem]"):
-        kept = {key: value for key, value in table.items() if key not in _DATA_KEYS}
-        kept.pop("class_weights", None)
+        kept = {key: value for key, value in table.items() if key not in {*_DATA_KEYS, *SCALE_KEYS}}
         problem: Any = PROBLEMS.read(load_parts(kept, directory))
         objective = problem.objective(evaluation_data(problem, encoding, {}, 1))
-    shape = (objective.dimension,)
-    requirement = f"must be {shape}, as the model of experiment.toml"
-    require(parameters.shape == shape, "shape of model.npy", parameters.shape, requirement)
+    if parameters.shape != (objective.dimension,):
+        expected = f"experiment.toml describes a model with {objective.dimension} parameters"
+        raise ConfigError(
+            f"model.npy has shape {parameters.shape}, but {expected}", code="mismatch"
+        )
     return Model(problem, objective, encoding, parameters, description.get("largest"))
 
 
@@ -262,13 +264,13 @@ def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[
 
 
 def _largest(inputs: NDArray[Any]) -> float:
-    """The largest absolute value, of pixels on the scale from 0 to 1."""
+    """The largest absolute value, with uint8 pixels scaled to [0, 1]."""
     largest = max(float(inputs.max()), -float(inputs.min()))
     return largest / 255 if inputs.dtype == np.uint8 else largest
 
 
 def _affine(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Means and factors, with which a sample x is encoded as (x − means) × factors."""
+    """The means and factors that encode a sample x as (x − means) × factors."""
     if encoding.scales is None:
         return np.array(0.0), np.array(1.0)
     means, deviations = encoding.scales

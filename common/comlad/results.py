@@ -1,4 +1,4 @@
-"""Results for pandas: a row for each round of a run, or for each run of a study."""
+"""Load results into pandas, with one row per round of a run or one row per run of a study."""
 
 import csv
 from collections.abc import Iterable, Iterator, Mapping
@@ -8,38 +8,40 @@ from typing import TYPE_CHECKING, Any
 from comlad.errors import ConfigError
 from comlad.runs import RunReader, reading
 
-if TYPE_CHECKING:  # optional
+if TYPE_CHECKING:  # pandas is optional
     from pandas import DataFrame
 
 __all__ = ["data_frame", "load"]
 
 
 def load(*directories: str | Path) -> "DataFrame":
-    """Load runs, with a row for each round, or studies, with a row for each run.
+    """Load runs (one row per round) or studies (one row per run).
 
-    The columns of runs are `run`, the directory, and those of `comlad.runs.Totals.row`; those of
-    studies are `study` and those of results.csv. NaN where a number was not measured or is not
-    finite.
+    Runs have the column `run` (the directory) and the columns of `comlad.runs.Totals.row`. Studies
+    have the column `study` and the columns of results.csv. Missing and non-finite values are NaN.
 
     Args:
-        directories: Where the results were written. A run may still be in progress.
+        directories: Output directories. A run may still be in progress.
 
     Raises:
-        ConfigError: pandas is not installed, a directory has no results, or they are of both kinds.
+        ConfigError: pandas is missing, a directory has no results, or runs and studies are mixed.
     """
     studies = [each for each in directories if Path(each, "results.csv").exists()]
     if 0 < len(studies) < len(directories):
-        raise ConfigError(f"{studies[0]} has a study: the directories must all have one, or none")
+        message = f"{studies[0]} contains a study; load studies and single runs separately"
+        raise ConfigError(message, code="conflict")
     rows = _study_rows if studies else _run_rows
     return data_frame(row for directory in directories for row in rows(directory))
 
 
 def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
-    """Make a table of rows; raises ConfigError if pandas is not installed."""
+    """Build a DataFrame from rows; raises ConfigError if pandas is not installed."""
     try:
         from pandas import DataFrame
     except ImportError as error:
-        raise ConfigError("tables of results need pandas: pip install pandas") from error
+        raise ConfigError(
+            "this requires pandas: pip install pandas", code="not-installed"
+        ) from error
     return DataFrame(list(rows))
 
 
@@ -49,7 +51,7 @@ def _run_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
 
 
 def _study_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
-    """The rows of results.csv; labels stay text, also "0.10" and "None"."""
+    """The rows of results.csv; labels stay strings, even "0.10" and "None"."""
     file = Path(directory, "results.csv")
     with reading(file), file.open(encoding="utf-8", newline="") as lines:
         for row in csv.DictReader(lines):

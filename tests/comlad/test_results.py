@@ -2,9 +2,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 from run_files import RunFiles
 
-from comlad.errors import ConfigError
 from comlad.results import load
 
 
@@ -18,12 +18,12 @@ def test_loads_the_rounds_of_several_runs(tmp_path: Path) -> None:
     assert list(table["up_message_bytes"]) == [360, 720, 360, 720]
     assert list(table["accuracy"].isna()) == [False, True, False, True]
     assert table.drop(columns="run").dtypes.map(lambda dtype: dtype.kind in "if").all()
-    with pytest.raises(ConfigError, match=r"rounds\.jsonl: does not exist"):
+    with raises("unreadable"):
         load(tmp_path / "none")
 
 
 def test_says_that_pandas_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pandas", None)
 
-    with pytest.raises(ConfigError, match="pip install pandas"):
+    with raises("not-installed"):
         load("out")

@@ -26,22 +26,24 @@ from comlad.datasets._disclosure import (
     with_common_scales,
     with_test_scales,
 )
-from comlad.datasets._encoding import ASKS_FOR_REGRESSION, Encoding, Scales
+from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales
+from comlad.datasets._npz import read_arrays
 from comlad.datasets._plausibility import are_many_numbers, far_columns
 from comlad.datasets._sample_data import (
     SampleData,
     is_on_devices,
+    reading_test_set,
     weights_by_samples,
 )
-from comlad.datasets._samples import Samples, listed
+from comlad.datasets._samples import Samples, data_error, listed
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
 from comlad.datasets._splits import SplitKind
 from comlad.datasets._tokens import IGNORED, PADDING, read_text, read_tokens
 
 __all__ = [
-    "ASKS_FOR_REGRESSION",
     "IGNORED",
     "PADDING",
+    "REGRESSION_HINT",
     "SCALE_KEYS",
     "Arrays",
     "Data",
@@ -51,6 +53,7 @@ __all__ = [
     "Scales",
     "SplitKind",
     "are_many_numbers",
+    "data_error",
     "describe_data",
     "described_encoding",
     "device_arrays",
@@ -62,12 +65,14 @@ __all__ = [
     "is_on_devices",
     "listed",
     "open_columns",
+    "read_arrays",
     "read_device_samples",
     "read_new_samples",
     "read_samples",
     "read_test_samples",
     "read_text",
     "read_tokens",
+    "reading_test_set",
     "sample_data",
     "scale_warnings",
     "select_subsets",

@@ -1,4 +1,4 @@
-"""The data of a problem: arrays of training samples in subsets, and of held-out samples."""
+"""The data of a problem: training samples grouped into subsets, and held-out samples."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from comlad.datasets._encoding import Encoding
 
-# Arrays of the training data that have no entry for each sample.
-_NOT_OF_SAMPLES = frozenset({"sizes", "scales", "classes", "class_weights"})
+# The training arrays that are not indexed by sample.
+_METADATA = frozenset({"sizes", "scales", "classes", "class_weights"})
 
 # Named arrays of float64, float32, int64 or uint8, the types that can be sent to a device.
 Arrays = Mapping[str, NDArray[np.generic]]
@@ -19,24 +19,22 @@ Arrays = Mapping[str, NDArray[np.generic]]
 
 @dataclass(frozen=True, slots=True)
 class Data:
-    """A problem's data.
+    """The data of a problem.
 
     Problems with samples have the arrays `features` (m, …) and `labels` (m,), or (m, length) for
-    tokens. Of the training data, where the samples are in the order of their subsets, they also
-    have
+    tokens. The training samples are sorted by subset, and come with these arrays:
 
-    - `sizes` (N,), the number of samples of each subset; 0 for subsets that this process lacks;
-    - `scales` (N,), optional: the factor of the sum over each subset in f_k, N/m by default;
-    - `classes` (1,), optional: K, for labels 0..K−1; 1 + the highest label by default;
-    - `class_weights` (K,), optional: the factor of a sample's loss by its class, 1 by default.
+    - `sizes` (N,): the number of samples per subset; 0 for subsets that this process lacks;
+    - `scales` (N,), optional: the factor s_k of each subset's summed loss in f_k (default: N/m);
+    - `classes` (1,), optional: K, for the labels 0..K−1 (default: the highest label + 1);
+    - `class_weights` (K,), optional: the loss weight of each class (default: 1).
 
     Args:
-        train: Training data in subsets, which the server sends to the devices.
-        held_out: Data for measuring accuracy, which stays on the server; may be empty.
-        copies: The subsets of Byzantine devices, if they only repeat samples of the others.
-        encoding: How these arrays were made of a source's samples; None for generated data, and on
-            a device.
-        warnings: What may be wrong with the data.
+        train: The training data, which the server sends to the devices.
+        held_out: The evaluation data, which stays on the server; may be empty.
+        copies: The subsets of Byzantine devices that only duplicate samples of other subsets.
+        encoding: The preprocessing that produced the arrays; None on devices or if synthetic.
+        warnings: Suspected problems with the data.
     """
 
     train: Arrays
@@ -47,12 +45,7 @@ class Data:
 
 
 def with_copies(data: Data, subsets: Collection[int], rng: Generator) -> Data:
-    """Insert subsets of the mean size, each drawn from all training samples.
-
-    Args:
-        data: Data with `sizes`.
-        subsets: The numbers that the new subsets have in the result.
-    """
+    """Insert subsets of average size at these indices, each drawn from all training samples."""
     sizes = data.train["sizes"].astype(np.int64)
     total, size, copies = int(sizes.sum()), round(sizes.mean()), sorted(subsets)
     members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
@@ -66,7 +59,7 @@ def with_copies(data: Data, subsets: Collection[int], rng: Generator) -> Data:
 
 
 def without_copies(data: Data) -> Data:
-    """The data as it was before `with_copies`, with each sample once."""
+    """Undo `with_copies`."""
     if not data.copies:
         return data
     sizes = data.train["sizes"].astype(np.int64)
@@ -77,10 +70,9 @@ def without_copies(data: Data) -> Data:
 
 
 def sample_data(data: Data, count: int, rng: Generator) -> Data:
-    """Draw `count` training samples and as many held-out ones, to evaluate a model on fewer.
+    """Draw up to `count` training samples and `count` held-out samples, for faster evaluation.
 
-    There are as many subsets as before, some perhaps empty, and all if there are not more
-    samples. Data without `sizes` is returned as it is.
+    The number of subsets stays the same, but some may become empty.
     """
     if "sizes" not in data.train:
         return data
@@ -96,7 +88,7 @@ def sample_data(data: Data, count: int, rng: Generator) -> Data:
     train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
     if not data.held_out:
         return replace(data, train=train)
-    if labels is not None and labels is data.held_out.get("labels"):  # of `evaluation_data`
+    if labels is not None and labels is data.held_out.get("labels"):  # see `evaluation_data`
         return replace(data, train=train, held_out={name: train[name] for name in data.held_out})
     chosen = _draw(len(next(iter(data.held_out.values()))), count, rng)
     held_out = {name: array[chosen] for name, array in data.held_out.items()}
@@ -104,12 +96,12 @@ def sample_data(data: Data, count: int, rng: Generator) -> Data:
 
 
 def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.float64]) -> Arrays:
-    """The training data with the samples of some subsets only; their functions f_k stay the same.
+    """Keep only the samples of some subsets, without changing their functions f_k.
 
     Args:
-        train: Training data with `features`. Without `sizes` each subset has one sample.
-        subsets: The subsets that are kept; the others get size 0.
-        scales: The factor of the sum over each subset in f_k, shape (N,).
+        train: Training data with `features`. Without `sizes`, each subset has one sample.
+        subsets: The subsets to keep; the others get size 0.
+        scales: s_k for all subsets, shape (N,).
     """
     sizes = train.get("sizes", np.ones(len(scales), np.int64)).astype(np.int64)
     kept = np.zeros(len(sizes), bool)
@@ -131,27 +123,22 @@ def _are_classes(labels: NDArray[Any] | None) -> TypeGuard[NDArray[Any]]:
 
 
 def _samples_of(train: Arrays, chosen: "NDArray[Any] | slice") -> dict[str, NDArray[np.generic]]:
-    """The training data with the chosen samples only, and still the `sizes` of all."""
-    return {
-        name: array if name in _NOT_OF_SAMPLES else array[chosen] for name, array in train.items()
-    }
+    """Select samples; the caller must update `sizes`."""
+    return {name: array if name in _METADATA else array[chosen] for name, array in train.items()}
 
 
 def _draw(samples: int, count: int, rng: Generator) -> NDArray[np.int64]:
-    """Different samples in ascending order."""
+    """Draw distinct indices, in ascending order."""
     if count >= samples:
         return np.arange(samples)
     return np.sort(rng.choice(samples, count, replace=False, shuffle=False))
 
 
 def describe_data(data: Data, holders: str = "") -> str | None:
-    """The samples and classes of the subsets in a line; None for data without samples.
+    """Summarize the data in one line; None for data without samples.
 
     For example "60,000 samples of 10 classes in 13 subsets: 310 to 9,120 samples, 2 to 10 classes
-    each; 10,000 test samples".
-
-    Args:
-        holders: Which subsets a device has, in words.
+    each; 10,000 test samples". `holders` describes how subsets are assigned to devices.
     """
     tests = f"; {_count(len(data.held_out['labels']), 'test sample')}" if data.held_out else ""
     if not data.train:

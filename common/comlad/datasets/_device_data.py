@@ -1,57 +1,45 @@
-"""Data that devices have of their own: `[problem] data = "devices"`.
+"""Federated data, which stays on the devices: `[problem] data = "devices"`.
 
-The server tells them what it expects: the columns or the shape of a sample, the classes, and the
-scales of the features. Each device reads, checks and scales its own samples. The server may have
-samples to evaluate the model on, `test`, from which columns and classes are taken. The scales come
-from the devices: see `_disclosure.py`.
+The server announces the columns or sample shape, the classes and the feature scales. Each device
+reads, validates and scales its own samples. The server may have a test set (`test`), which then
+provides the default columns and classes. `_disclosure.py` derives the scales from the devices.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from math import prod
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import DEVICE_ID, error_context, invalid, load_parts, require
+from comlad.config import DEVICE_ID, invalid, load_parts, require
 from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import Encoding, Scales, balanced_weights
 from comlad.datasets._plausibility import class_warnings, column_warnings
-from comlad.datasets._samples import Samples
-from comlad.errors import ConfigError
+from comlad.datasets._sample_data import SampleData, reading_test_set
+from comlad.datasets._samples import Samples, check_data
 from comlad.rng import Purpose, device_generator
 
-if TYPE_CHECKING:
-    from comlad.datasets._sample_data import SampleData
-
-T = TypeVar("T", bound="SampleData")
-
-# The value of the key `data`, and the keys that need it.
-DEVICES = "devices"
-KEYS = ("test", "columns", "shape", "means", "deviations", "label_scale")
+T = TypeVar("T", bound=SampleData)
 
 
 def read_device_samples(
-    problem: "SampleData", source: str, devices: Sequence[int], *, private: bool = False
+    problem: SampleData, source: str, devices: Sequence[int], *, private: bool = False
 ) -> dict[int, Samples]:
-    """Read and arrange the samples of some devices; returns them by ascending id, unscaled.
+    """Read and arrange the samples of some devices; return them unscaled, by ascending id.
 
     Args:
-        problem: The problem with all that the server expects.
-        source: Named as in the key `data`, with {device} in place of the device's id.
-        devices: The ids of the devices.
-        private: Whether a wrong label or a text makes a sample empty, in place of an error.
-
-    Raises:
-        ConfigError: The samples of a device cannot be read, or do not fit the problem.
+        problem: The problem as announced by the server.
+        source: A data source, in which {device} stands for the device id.
+        devices: The device ids.
+        private: Mark samples with invalid values as empty instead of raising ConfigError.
     """
     if len(devices) > 1 and DEVICE_ID not in source:
-        requirement = f"must have {DEVICE_ID} in place of the id, to name the data of each device"
-        raise invalid("--data", source, requirement)
+        hint = "each device of the process needs its own data"
+        raise invalid("--data", source, f"must contain {DEVICE_ID}", hint)
     encoding, samples = described_encoding(problem), {}
     for device in sorted(devices):
-        # Runs a Python file only if the option names it.
+        # A Python file is executed only if --data names it.
         own = load_parts({"data": source.replace(DEVICE_ID, str(device))})["data"]
         read = problem.read_privately if private else problem.read_source
         arrange = encoding.arranged_privately if private else encoding.arranged
@@ -59,19 +47,16 @@ def read_device_samples(
     return samples
 
 
-def device_column_warnings(problem: "SampleData", samples: Mapping[int, Samples]) -> list[str]:
-    """Warn of ids and extreme values in the samples of `read_device_samples`, once of each."""
+def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
+    """Warn about id columns and outliers in the result of `read_device_samples`."""
     encoding = described_encoding(problem)
     return sorted({text for own in samples.values() for text in column_warnings(encoding, own)})
 
 
-def device_arrays(problem: "SampleData", samples: Mapping[int, Samples], subsets: int) -> Arrays:
-    """The training data of some devices; subset k has the samples of device k, f_k is their mean.
+def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: int) -> Arrays:
+    """Build N = `subsets` subsets from the result of `read_device_samples`.
 
-    Args:
-        problem: The problem with all that the server expects.
-        samples: Those of `read_device_samples`; the subsets of other devices are empty.
-        subsets: N, the number of all devices.
+    Subset k holds the samples of device k, and f_k is their mean loss. The other subsets are empty.
     """
     encoding = described_encoding(problem)
     parts = [problem.encoded(encoding, own.features, own.labels) for own in samples.values()]
@@ -85,7 +70,7 @@ def device_arrays(problem: "SampleData", samples: Mapping[int, Samples], subsets
         **problem.class_arrays(encoding),
     }
     if empty := [own.is_empty for own in samples.values() if own.is_empty is not None]:
-        # The server's scales can let chosen samples overflow, which must not slow down each round.
+        # The server could choose scales that make one sample overflow, and then time the rounds.
         is_finite = np.isfinite(features := arrays["features"])
         overflows = ~is_finite.reshape(len(features), -1).all(axis=1)
         arrays["features"] = np.where(is_finite, features, 0)
@@ -94,20 +79,17 @@ def device_arrays(problem: "SampleData", samples: Mapping[int, Samples], subsets
 
 
 def hold_out(
-    problem: "SampleData", arrays: Arrays, keys: Mapping[int, bytes]
+    problem: SampleData, arrays: Arrays, keys: Mapping[int, bytes]
 ) -> tuple[Arrays, dict[int, Arrays]]:
-    """Hold out a part of the samples of some devices, on which they report.
+    """Hold out the samples on which devices report their metrics.
 
     Args:
-        problem: The problem; `held_out` is the fraction.
-        arrays: Those of `device_arrays`.
-        keys: By device id, the random key from which the part is drawn.
+        problem: Its `held_out` is the fraction to hold out.
+        arrays: The result of `device_arrays`.
+        keys: The random key of each reporting device, by id.
 
     Returns:
-        The arrays without these samples; and the samples by device id, as `features` and `labels`.
-
-    Raises:
-        ConfigError: A device has too few samples.
+        The remaining training arrays, and the held-out `features` and `labels` by device id.
     """
     sizes = arrays["sizes"].copy()
     ends = np.cumsum(sizes)
@@ -116,10 +98,10 @@ def hold_out(
     for device, key in keys.items():
         size = int(sizes[device])
         count = round(problem.held_out_fraction * size)
-        requirement = f"leaves device {device} {count} of {size} samples to report on, and "
-        requirement += f"{size - count} to train on: must be one or more of each"
-        require(0 < count < size, "held_out", problem.held_out_fraction, requirement)
-        # So that nearly all of them are held out again when more samples have been added.
+        requirement = "must leave samples for both training and reporting"
+        hint = f"device {device} would hold out {count} of its {size} samples"
+        require(0 < count < size, "held_out", problem.held_out_fraction, requirement, hint)
+        # Unlike a permutation, this selects nearly the same samples after more have been appended.
         order = device_generator(key, Purpose.HELD_OUT, 0).random(size).argsort(kind="stable")
         chosen = ends[device] - size + np.sort(order[:count])
         held_out[device] = {name: arrays[name][chosen] for name in ("features", "labels")}
@@ -130,20 +112,17 @@ def hold_out(
 
 
 def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
-    """Read the server's own samples.
+    """Read the server's test set.
 
     Returns:
-        The problem with its columns, classes and class weights; the arranged samples, None without
-        `test`; and warnings.
-
-    Raises:
-        ConfigError: The samples cannot be read, or do not fit the problem.
+        The problem with its columns, classes and class weights filled in; the arranged samples, or
+        None without `test`; and warnings.
     """
     source = problem.test
     if source is None:
         return problem, None, ()
     warnings: tuple[str, ...] = ()
-    with error_context("test:"):
+    with reading_test_set():
         samples = problem.read_source(source).test_set()
         if problem.columns is None and problem.shape is None:
             if samples.columns:
@@ -151,35 +130,36 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
             else:
                 problem = replace(problem, shape=samples.features.shape[1:])
         if problem.classes is None and (classes := problem.classes_of(source, samples.labels)):
-            requirement = "has one class: the experiment must name all in classes = [...]"
-            require(len(classes) > 1, "data", source, requirement)
+            message = "only one class occurs; list all classes with classes = [...]"
+            check_data(len(classes) > 1, source, message, "missing")
             problem = replace(problem, classes=classes)
             warnings = class_warnings(described_encoding(problem))
         encoding = described_encoding(problem)
         samples = encoding.arranged(source, samples)
     if problem.class_weights == "balanced":
         has_all = len(np.unique(samples.labels)) == len(encoding.classes or ())
-        require(has_all, "class_weights", "balanced", "must be numbers, since test lacks a class")
+        hint = "a class is missing from the test set, so the weights cannot be computed"
+        require(has_all, "class_weights", "balanced", "must be a list of numbers", hint)
         weights = balanced_weights(np.bincount(samples.labels))
         problem = replace(problem, class_weights=tuple(weights.tolist()))
     return problem, samples, warnings
 
 
-def described_encoding(problem: "SampleData") -> Encoding:
-    """The encoding that the keys of a problem describe."""
+def described_encoding(problem: SampleData) -> Encoding:
+    """The encoding that a problem's settings specify."""
     scales = label_scale = None
     if problem.means and problem.deviations:
         scales = Scales(np.array(problem.means), np.array(problem.deviations))
     if problem.label_scale:
         label_scale = Scales(*np.array(problem.label_scale)[:, None])
-    shape, classes = _sample_shape(problem), problem.class_labels
+    shape, classes = problem.sample_shape, problem.class_labels
     return Encoding(problem.label, shape, problem.columns, classes, scales, label_scale)
 
 
-def evaluation_data(problem: "SampleData", encoding: Encoding, test: Arrays, subsets: int) -> Data:
-    """The data of an objective whose loss and accuracy are those of encoded test samples.
+def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subsets: int) -> Data:
+    """Wrap encoded test samples as the data of an objective that is only evaluated.
 
-    Without such samples there is one of zeros, for the dimension and the type of the model.
+    Without test samples, a single all-zero sample determines the model's dimension and dtype.
     """
     train = test or problem.blank_sample(encoding)
     sizes = np.zeros(subsets, np.int64)
@@ -188,46 +168,8 @@ def evaluation_data(problem: "SampleData", encoding: Encoding, test: Arrays, sub
     return Data(train, test, encoding=encoding)
 
 
-def check_keys(problem: "SampleData") -> None:
-    """Raise ConfigError unless the keys of a problem fit `data = "devices"` and each other."""
-    for key in ("owner", "split", "split_among", "sizes"):
-        requirement = 'must be left out with data = "devices": each has data of its own'
-        require(getattr(problem, key) is None, key, getattr(problem, key), requirement)
-    requirement = 'must be "equal" or "samples" with data = "devices": none knows its share'
-    require(problem.weights != "scaled", "weights", problem.weights, requirement)
-    columns, shape, classes = problem.columns, problem.shape, problem.classes
-    means, deviations = problem.means or (), problem.deviations or ()
-    if problem.test is None:
-        missing = [] if columns or shape else ["columns (or shape)"]
-        if classes is None and not problem.takes_numbers():
-            missing.append("classes")
-        if problem.class_weights == "balanced":
-            missing.append("class_weights as numbers")
-        if missing:
-            raise ConfigError(f"test is missing: must be given, or else {' and '.join(missing)}")
-    require(columns is None or shape is None, "shape", shape, "must be left out with columns")
-    distinct = columns is None or len({*columns, problem.label}) == len(columns) + 1 > 1
-    require(distinct, "columns", columns, "must be different names, without that of the label")
-    require(shape is None or min(shape, default=0) > 0, "shape", shape, "must be numbers above 0")
-    count = len(means) if columns is None and shape is None else prod(_sample_shape(problem))
-    fits = len(means) == len(deviations) and len(means) in (0, count)
-    requirement = f"must be {count} numbers as the means, one for each feature"
-    require(fits, "deviations", deviations, requirement)
-    require(bool(np.isfinite(means).all()), "means", means, "must be finite")
-    valid = all(0 <= deviation < np.inf for deviation in deviations)
-    require(valid, "deviations", deviations, "must be finite and at least 0")
-    if (scale := problem.label_scale) is not None:
-        require(problem.is_regression(), "label_scale", scale, "must be left out with classes")
-        valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
-        require(valid, "label_scale", scale, "must be a mean and a deviation above 0")
-
-
-def _sample_shape(problem: "SampleData") -> tuple[int, ...]:
-    return (len(problem.columns),) if problem.columns else problem.shape or ()
-
-
 def _joined(parts: list[NDArray[Any]]) -> NDArray[Any]:
-    """The features of several devices, bytes as numbers from 0 to 1 unless all are bytes."""
+    """Concatenate features; if the dtypes differ, uint8 values are scaled to [0, 1]."""
     if len({part.dtype for part in parts}) > 1:
         parts = [part / 255 if part.dtype == np.uint8 else part for part in parts]
     return parts[0] if len(parts) == 1 else np.concatenate(parts)

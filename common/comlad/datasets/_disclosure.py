@@ -1,8 +1,9 @@
-"""The statistics that devices disclose of their samples, and the scales that are made of them.
+"""Federated standardization: the column statistics that devices disclose, and their aggregation.
 
-All devices must standardize a feature alike, and the server's samples may be unlike theirs. So
-before the first round each device states a mean and a deviation for every *open* column: a feature,
-or the label of a regression, that is to be standardized and whose scale the experiment lacks.
+All devices must standardize a feature in the same way, and the server's samples may not be
+representative. Before the first round, each device therefore reports a mean and a standard
+deviation for every *open* column: a feature or regression target that needs standardizing and
+whose scale the experiment does not set.
 
 `disclosed_scales` is the only function here whose result leaves a device.
 """
@@ -21,18 +22,19 @@ from comlad.datasets._samples import Array, Samples
 
 T = TypeVar("T", bound=SampleData)
 
-# The keys of [problem] that have scales.
+# The keys of [problem] that hold scales.
 SCALE_KEYS = ("means", "deviations", "label_scale")
 
-# The mean and the deviation of one or two samples are the samples.
+# The mean and standard deviation of one or two samples would reveal the samples.
 _MIN_SAMPLES = 5
-# The significant bits of a disclosed deviation; training needs no more.
+# The significant bits of a disclosed standard deviation; training needs no more.
 _BITS = 4
-_REMEDY = "[problem] means and deviations set the scales"
+_REMEDY = "set [problem] means and deviations to choose the scales"
+_CHECK_UNITS = "check that all devices use the same unit"
 
 
 def open_columns(problem: object) -> tuple[str, ...]:
-    """The names of the columns whose scales are still to be found; the label comes last."""
+    """The columns whose scales are not known yet; the label comes last."""
     if not is_on_devices(problem):
         return ()
     features = described_encoding(problem).feature_names if _lacks_scales(problem) else ()
@@ -40,10 +42,11 @@ def open_columns(problem: object) -> tuple[str, ...]:
 
 
 def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
-    """The rounded scales that a device states for the open columns of its arranged samples.
+    """The rounded scales that a device reports for the open columns of its arranged samples.
 
-    Both numbers are multiples of a power of two between 1/16 and 1/8 of the deviation. Of a
-    constant column the mean is its value. None if no column is open, or with fewer than 5 samples.
+    Both numbers are multiples of a power of two between 1/16 and 1/8 of the standard deviation.
+    For a constant column, the mean is exact. Returns None if no column is open or if the device
+    has fewer than 5 samples.
     """
     if len(samples.labels) < _MIN_SAMPLES or not open_columns(problem):
         return None
@@ -54,28 +57,28 @@ def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
 
 
 def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
-    """Set the scales of the open columns from those that devices state; returns warnings, too.
+    """Set the scales of the open columns from the devices' reports; also return warnings.
 
-    The mean is the trimmed mean of theirs. The variance is the trimmed mean of their mean squared
-    distances from it, so that it includes the differences between devices. With f values trimmed at
-    each end, both are within the range of the honest devices' values.
+    The mean is the trimmed mean of the reported means. The variance is the trimmed mean of the
+    devices' mean squared distances from it, so it includes the differences between devices.
+    Trimming f values at each end keeps both within the range of the honest reports.
 
     Args:
         problem: A problem with open columns.
-        stated: By device id. With 2f or fewer, the scales are those of the server's samples.
-        f: The number of devices that may be Byzantine.
+        stated: The reports by device id. With 2f or fewer, the server's samples are used instead.
+        f: The number of Byzantine devices to tolerate.
     """
     names, test = open_columns(problem), read_test_samples(problem)[1]
     if len(stated) <= 2 * f:
         reason = (
-            f"{len(stated)} devices stated their scales, for which each needs {_MIN_SAMPLES} "
-            f"samples: must be more than {2 * f}"
+            f"only {len(stated)} devices reported column statistics, but {2 * f + 1} are required "
+            f"(each with at least {_MIN_SAMPLES} samples)"
         )
         if test is not None:
             problem, warnings = with_test_scales(problem, test)
-            return problem, [f"{reason}. The scales are those of test", *warnings]
+            return problem, [f"{reason}; standardizing with the test set instead", *warnings]
         scales = Scales(np.zeros(len(names)), np.ones(len(names)))
-        return _with_scales(problem, scales), [f"{reason}. Nothing is scaled; {_REMEDY}"]
+        return _with_scales(problem, scales), [f"{reason}, so nothing is scaled; {_REMEDY}"]
     devices = sorted(stated)
     means, deviations = np.stack([stated[device] for device in devices], axis=1)
     mean = _trimmed_mean(means, f)
@@ -84,40 +87,44 @@ def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tupl
     warnings = []
     if rare := names_where(names, (deviation == 0) & squares.any(axis=0)):
         warnings.append(
-            f"{rare}: not scaled, since constant on all devices but at most {f}, which may be "
-            f"Byzantine. A robust rule may keep its weight at 0; {_REMEDY}"
+            f"{rare}: not scaled, because it varies on at most {f} devices, which could be "
+            f"Byzantine. A robust aggregator may keep its weight at 0; {_REMEDY}"
         )
     if test is not None and test.features.ndim == 2:
         is_constant = _open_scales(problem, test).deviations == 0
         if untested := names_where(names, is_constant & (deviation > 0)):
             warnings.append(
-                f"{untested}: constant in test but not on the devices, so that the metrics of the "
-                "run may not hold for their samples"
+                f"{untested}: constant in the test set but not on the devices, so the test metrics "
+                "may not be representative"
             )
-    deviation[deviation == 0] = 1  # devices that were trimmed, or join later, may need the column
+    deviation[deviation == 0] = 1  # the column may vary on trimmed or late-joining devices
     is_far = np.sqrt(squares) > FAR * deviation
     if far := names_where(names, is_far.any(axis=0)):
         ids = names_where(tuple(map(str, devices)), is_far.any(axis=1))
         warnings.append(
-            f"{far}: devices {ids} state values more than {FAR} deviations from the common mean: "
-            f"must have the same unit on all devices; {_REMEDY}"
+            f"{far}: devices {ids} report values more than {FAR} standard deviations from the "
+            f"common mean; {_CHECK_UNITS}, or {_REMEDY}"
         )
     problem = _with_scales(problem, Scales(mean, deviation))
     if test is not None and (far := far_columns(described_encoding(problem), test.features)):
-        warnings.append(f"{far}: values in test are far from the devices': must have the same unit")
+        warnings.append(
+            f"{far}: the test set and the devices have very different values; check the units"
+        )
     return problem, warnings
 
 
 def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
-    """Set the scales of the open columns from the server's samples; returns warnings, too."""
+    """Set the scales of the open columns from the server's samples; also return warnings."""
     means, deviations = _open_scales(problem, test)
     constant = names_where(open_columns(problem), deviations == 0)
-    warnings = [f"{constant}: not scaled, since constant in test; {_REMEDY}"] if constant else []
+    warnings = (
+        [f"{constant}: constant in the test set, so not scaled; {_REMEDY}"] if constant else []
+    )
     return _with_scales(problem, Scales(means, np.where(deviations > 0, deviations, 1))), warnings
 
 
 def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
-    """Warn of features of arranged samples, by device id, that the problem's scales do not fit."""
+    """Warn about features of the devices' arranged samples that do not fit the problem's scales."""
     encoding = described_encoding(problem)
     if encoding.scales is None or len(encoding.shape) > 1:
         return []
@@ -127,11 +134,13 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     is_far, names = distances > FAR * deviations, encoding.feature_names
     warnings = []
     if ignored := names_where(names, is_far & (deviations == 0)):
-        warnings.append(f"{ignored}: ignored, since deviations has 0, but not constant in --data")
+        warnings.append(
+            f"{ignored}: varies in --data, but is ignored because its deviations entry is 0"
+        )
     if far := names_where(names, is_far & (deviations > 0)):
         warnings.append(
-            f"{far}: values in --data are more than {FAR} deviations from the experiment's mean: "
-            "must have the same unit on all devices"
+            f"{far}: values in --data are more than {FAR} standard deviations from the "
+            f"experiment's mean; {_CHECK_UNITS}"
         )
     return warnings
 
@@ -160,6 +169,6 @@ def _with_scales(problem: T, scales: Scales) -> T:
 
 def _trimmed_mean(rows: Array, f: int) -> Array:
     kept = np.sort(rows, axis=0)[f : len(rows) - f]
-    # Clipped, since the mean of equal numbers can differ from them.
+    # Clip, because rounding can move the mean of equal numbers away from their value.
     mean: Array = np.clip(kept.mean(axis=0), kept[0], kept[-1])
     return mean

@@ -1,4 +1,4 @@
-"""Reader for IDX files, the format of MNIST, Fashion-MNIST, KMNIST and EMNIST."""
+"""Read IDX files, the format of MNIST, Fashion-MNIST, KMNIST and EMNIST."""
 
 import gzip
 import math
@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import invalid
-from comlad.datasets._samples import Samples
+from comlad.datasets._samples import Samples, check_data, data_error
 
 _NAME = re.compile(
     r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
@@ -21,77 +20,62 @@ _GZIP = b"\x1f\x8b"
 
 
 def has_idx_files(path: Path) -> bool:
-    """Whether the path is a directory followed by the name of a set of IDX files in it."""
+    """Return True if the path is DIRECTORY/NAME and the directory has an IDX dataset NAME."""
     return any(name for name, _ in _files(path.parent) if name == path.name)
 
 
 def is_idx_file(path: Path) -> bool:
-    """Whether the path is a single IDX file, by its name."""
     return path.is_file() and _NAME.fullmatch(path.name) is not None
 
 
-def read_idx_directory(data: str) -> Samples:
+def read_idx_directory(source: str) -> Samples:
     """Read the training images and labels of a directory, and its test set if it has one.
 
     Args:
-        data: The directory. If it has several sets, such as that of EMNIST, their common name
-            follows: "gzip/emnist-letters" for emnist-letters-train-images-idx3-ubyte.gz, ….
-
-    Raises:
-        ConfigError: Files are missing or malformed; names the key `data`.
+        source: The directory. If it contains several datasets, as EMNIST does, append the prefix
+            of one: "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
     """
-    path = Path(data)
-    if path.is_dir():
-        directory, files = path, _files(path)
-        names = sorted({name for name, _ in files})
-        if len(names) > 1:
-            sets = ", ".join(repr(str(path / name)) for name in names if name)
-            raise invalid("data", data, f"the directory has several sets: must be one of {sets}")
-        name = names[0] if names else ""
-    else:
-        directory, name = path.parent, path.name
-        files = _files(directory)
-    found = {key: file for (set_name, key), file in files.items() if set_name == name}
-    prefix = name and f"{name}-"
-    for key, file_name in (
-        ("train images", "train-images-idx3-ubyte"),
-        ("train labels", "train-labels-idx1-ubyte"),
-    ):
-        if key not in found:
-            requirement = f"must have the file {prefix}{file_name}, plain or with .gz"
-            raise invalid("data", str(directory), requirement)
+    path = Path(source)
+    files = _files(path if path.is_dir() else path.parent)
+    names = sorted({name for name, _ in files}) if path.is_dir() else [path.name]
+    choices = ", ".join(str(path / name) for name in names if name)
+    check_data(len(names) < 2, source, f"the directory has several datasets; choose from {choices}")
+    found = {key: file for (name, key), file in files.items() if name in names}
+    prefix = f"{names[0]}-" if any(names) else ""
+    for array, dimensions in (("images", 3), ("labels", 1)):
+        problem = f"the file {prefix}train-{array}-idx{dimensions}-ubyte[.gz] is missing"
+        check_data(f"train {array}" in found, source, problem, "unreadable")
     test = None
     if {"test images", "test labels"} <= found.keys():
-        test = (_read(data, found["test images"]), _read(data, found["test labels"]))
-    return Samples.checked(
-        data, _read(data, found["train images"]), _read(data, found["train labels"]), test=test
-    )
+        test = _read(found["test images"]), _read(found["test labels"])
+    images, labels = _read(found["train images"]), _read(found["train labels"])
+    return Samples.checked(source, images, labels, test=test)
 
 
 def _files(directory: Path) -> dict[tuple[str, str], Path]:
-    """The IDX files by the name of their set and their content, such as "train images"."""
+    """The IDX files of a directory, by dataset name and content, such as "train images"."""
     files = {}
     if directory.is_dir():
-        for path in sorted(directory.iterdir(), reverse=True):  # a plain file replaces its .gz
+        for path in sorted(directory.iterdir(), reverse=True):  # a plain file overrides its .gz
             if match := _NAME.fullmatch(path.name):
                 part = "train" if match["part"] == "train" else "test"
                 files[match["set"] or "", f"{part} {match['array']}"] = path
     return files
 
 
-def _read(data: str, path: Path) -> NDArray[Any]:
+def _read(path: Path) -> NDArray[Any]:
     try:
         content = path.read_bytes()
         if content.startswith(_GZIP):
             content = gzip.decompress(content)
     except (OSError, EOFError, zlib.error) as error:
-        raise invalid("data", data, f"{path.name} cannot be read ({error})") from error
+        raise data_error(str(path), f"cannot be read ({error})", "unreadable") from error
     if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _TYPES:
-        raise invalid("data", data, f"{path.name} must be an IDX file")
+        raise data_error(str(path), "the file is not in the IDX format", "unreadable")
     start = 4 + 4 * content[3]
     shape = tuple(np.frombuffer(content[4:start], ">u4").tolist()) if len(content) >= start else ()
     dtype = np.dtype(_TYPES[content[2]])
     if len(content) != start + math.prod(shape) * dtype.itemsize:
-        requirement = f"{path.name} has {len(content):,} bytes, not as many as its header says"
-        raise invalid("data", data, requirement)
+        problem = f"the file has {len(content):,} bytes, which does not match its header"
+        raise data_error(str(path), problem, "unreadable")
     return np.frombuffer(content, dtype, offset=start).reshape(shape)

@@ -1,68 +1,49 @@
-"""Reader for .npz archives of numpy."""
+"""Read numpy's .npz archives."""
 
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.lib.npyio import NpzFile
 
-from comlad.config import invalid, require
-from comlad.datasets._samples import Samples
+from comlad.datasets._samples import Samples, check_data, data_error
 
 _NAMES = ("features", "labels", "owners", "test_features", "test_labels")
+_WITHOUT_OBJECTS = (
+    "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
+    ".toarray()"
+)
 
 
-def read_npz(data: str, *, needs_labels: bool = True) -> Samples:
-    """Read the arrays `features` and `labels` and, if present, `owners` and a test set.
-
-    Raises:
-        ConfigError: The file cannot be read or lacks an array; names the key `data`.
-    """
-    names, arrays = read_arrays(data, _NAMES)
-    required = ("features", "labels") if needs_labels else ("features",)
-    if missing := [name for name in required if name not in arrays]:
-        requirement = (
-            f"has {', '.join(names) or 'no array'}: must also have {' and '.join(missing)}"
-        )
-        raise invalid("data", data, requirement)
-    if "labels" not in arrays:
-        return Samples.unlabelled(data, arrays["features"])
-    test = arrays.get("test_features"), arrays.get("test_labels")
-    requirement = "must have test_features and test_labels, or neither"
-    require((test[0] is None) == (test[1] is None), "data", data, requirement)
-    return Samples.checked(
-        data,
-        arrays["features"],
-        arrays["labels"],
-        owners=arrays.get("owners"),
-        test=None if test[0] is None else test,
-    )
+def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
+    """Read the arrays `features` and `labels` and, if present, `owners` and a test set."""
+    names, arrays = read_arrays(source, _NAMES)
+    for name in ("features", "labels") if needs_labels else ("features",):
+        problem = f"the array {name} is missing; found {', '.join(names) or 'no arrays'}"
+        check_data(name in arrays, source, problem, "missing")
+    features, labels, owners, *test = map(arrays.get, _NAMES)
+    if labels is None:
+        return Samples.unlabelled(source, arrays["features"])
+    has_test = test[0] is not None
+    problem = "test_features and test_labels must be given together"
+    check_data(has_test == (test[1] is not None), source, problem, "missing")
+    return Samples.checked(source, features, labels, owners=owners, test=test if has_test else None)
 
 
-def read_arrays(data: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
-    """The names of all arrays of a file, and those of the wanted arrays that it has."""
-    require(Path(data).exists(), "data", data, "does not exist")
-    # Of other files numpy says only that it would have to load a pickle.
+def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
+    """Return the names of all arrays in an .npz file, and the wanted arrays that it contains."""
     from zipfile import is_zipfile  # 0.3 MB that most device processes do not need
 
-    require(is_zipfile(data), "data", data, "must be an .npz file of numpy")
+    check_data(Path(source).exists(), source, "the file does not exist", "unreadable")
+    # For any other file type, numpy only reports that it would have to load a pickle.
+    check_data(is_zipfile(source), source, "the file is not an .npz archive", "unreadable")
+    name = "the file"
     try:
-        with open(data, "rb") as opened, np.load(opened, allow_pickle=False) as file:
-            names = list(file.files)
-            arrays = {name: _array(file, name) for name in wanted if name in names}
+        with open(source, "rb") as opened, np.load(opened, allow_pickle=False) as file:
+            arrays = {}
+            for name in filter(file.files.__contains__, wanted):
+                arrays[name] = file[name]
+            return list(file.files), arrays
     except Exception as error:  # zipfile, zlib and numpy raise many types
-        raise invalid("data", data, f"must be an .npz file of numpy ({error})") from error
-    return names, arrays
-
-
-def _array(file: NpzFile, name: str) -> Any:
-    try:
-        return file[name]
-    except ValueError as error:
-        if "pickle" not in str(error):
-            raise
-        raise ValueError(
-            f"{name} has Python objects: save texts as .to_numpy(str), a DataFrame as "
-            ".to_numpy(float), a sparse matrix as .toarray()"
-        ) from error
+        hint = f"; {_WITHOUT_OBJECTS}" if "pickle" in str(error) else ""
+        raise data_error(source, f"{name} cannot be read ({error}){hint}", "unreadable") from error

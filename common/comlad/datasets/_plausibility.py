@@ -1,24 +1,24 @@
-"""Warnings of samples that can be read, but are probably not what was meant."""
+"""Warnings about data that is valid but probably not what the user intended."""
 
 from collections import defaultdict
 
 import numpy as np
 
-from comlad.datasets._encoding import ASKS_FOR_REGRESSION, Encoding
+from comlad.datasets._encoding import REGRESSION_HINT, Encoding
 from comlad.datasets._samples import Array, Samples, listed
 
-# Values are usually within a few deviations of the mean, and the mean of many is much nearer.
+# The distance from the mean, in standard deviations, at which a value or an average is suspicious.
 FAR, _FAR_ON_AVERAGE = 20, 4
-# In fewer rows any pattern may be chance.
+# With fewer rows, any pattern could be a coincidence.
 _MIN_ROWS = 20
-# The largest deviation, in ranges of the middle 80 % of a column; a normal distribution has 0.39.
+# The maximum ratio of a column's standard deviation to its 10–90 % range; a Gaussian has 0.39.
 _MAX_SPREAD = 3
-# More different whole numbers as the labels of a table are rarely classes.
+# Integer labels with more distinct values than this are rarely classes.
 _MANY_CLASSES = 20
 
 
 def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
-    """Warn of row numbers and extreme values in a table, arranged and in the order of its rows."""
+    """Warn about id columns and outliers in an arranged table whose rows are in file order."""
     names, values = encoding.columns, samples.features
     if names is None or len(values) < _MIN_ROWS:
         return []
@@ -27,8 +27,8 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     is_sorted[is_sorted] = (values[:, is_sorted] % 1 == 0).all(axis=0)
     if ids := names_where(names, is_sorted):
         warnings.append(
-            f"{ids}: different whole numbers in the order of the rows: must be removed if it is an "
-            "id, which can tell the label in this table but not in new rows"
+            f"{ids}: the values are sorted, distinct integers; remove id columns, because they can "
+            "leak the label"
         )
     if encoding.classes is None:
         names, values = (*names, encoding.label), np.column_stack([values, samples.labels])
@@ -36,17 +36,17 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     is_spread = (high > low) & (values.std(axis=0) > _MAX_SPREAD * (high - low))
     if spread := names_where(names, is_spread):
         warnings.append(
-            f"{spread}: a few extreme values hide the differences between all others: must be "
-            "replaced if they stand for missing values, as -999 does; else try the logarithm"
+            f"{spread}: a few outliers dominate the scale; replace them if they mark missing "
+            "values (such as -999), otherwise try the logarithm"
         )
     return warnings
 
 
 def far_columns(encoding: Encoding, features: Array) -> str:
-    """List the columns of arranged, unscaled rows that the scales do not fit; empty if all do."""
+    """List the columns of arranged, unscaled rows that are far outside the encoding's scales."""
     if encoding.scales is None or features.ndim != 2:
         return ""
-    # The 1 of a rare category is many deviations from the mean.
+    # Skip ones: in a rare one-hot column, they are many standard deviations from the mean.
     scaled = np.where(features == 1, 0, encoding.scales.standardized(features))
     is_far = np.abs(scaled).max(axis=0) > FAR
     if len(features) >= _MIN_ROWS:
@@ -55,29 +55,29 @@ def far_columns(encoding: Encoding, features: Array) -> str:
 
 
 def are_many_numbers(classes: tuple[str, ...]) -> bool:
-    """Check whether the labels of classes look like the targets of a regression."""
+    """Return True if the class labels look like regression targets."""
     return len(classes) > _MANY_CLASSES and all(name.lstrip("-").isdecimal() for name in classes)
 
 
 def class_warnings(encoding: Encoding) -> tuple[str, ...]:
-    """Warn of labels that were taken for different classes, but may not be meant so."""
+    """Warn about labels that were probably not meant to be separate classes."""
     classes = encoding.classes or ()
     spellings = defaultdict(list)
     for name in classes:
         spellings[" ".join(name.casefold().split())].append(repr(name))
     warnings = [
-        f"the labels {listed(names)} are {len(names)} classes: must be spelt alike if they are one"
+        f"the labels {listed(names)} differ only in case or spacing, but are separate classes"
         for names in spellings.values()
         if len(names) > 1
     ]
     if len(encoding.shape) == 1 and are_many_numbers(classes):
         warnings.append(
-            f"the labels are {len(classes)} whole numbers from {classes[0]} to {classes[-1]}, each "
-            f"taken for a class: {ASKS_FOR_REGRESSION}. If not, give the key classes"
+            f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
+            f"treated as a class; {REGRESSION_HINT}; otherwise set classes to confirm"
         )
     return tuple(warnings)
 
 
 def names_where(names: tuple[str, ...], applies: Array) -> str:
-    """List the names at which an array of truth values is true."""
+    """List the names that a boolean mask selects."""
     return listed([names[i] for i in np.flatnonzero(applies)])

@@ -1,87 +1,85 @@
-"""The keys that all problems with samples share: the data, and how it is split."""
+"""The settings that all problems with samples share: the data source and how it is split."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from math import prod
 from pathlib import PurePath
 from typing import ClassVar, Literal, Self, TypeGuard
 
 import numpy as np
 
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.datasets._data import Arrays, Data
-from comlad.datasets._device_data import DEVICES, KEYS, check_keys
-from comlad.datasets._encoding import (
-    Encoding,
-    Scales,
-    balanced_weights,
-    class_names,
-    normal_name,
-)
+from comlad.datasets._encoding import Encoding, Scales, balanced_weights, class_names, normal_name
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed
 from comlad.datasets._sources import read_samples, resolve_data
 from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
+from comlad.errors import ConfigError
 from comlad.rng import Stream, run_generator
 
+# The value of the key `data` for federated data, and the keys that require it.
+DEVICES = "devices"
+_DEVICE_KEYS = ("test", "columns", "shape", "means", "deviations", "label_scale")
 _HELD_OUT = 0.2
 _MAX_CLASSES = 10**6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SampleData:
-    """The data of a problem with samples; problems inherit from it.
+    """The base class of problems that train on samples.
 
     Args:
-        data: "digits", "breast-cancer", "diabetes", "iris" or "wine" of scikit-learn;
+        data: A scikit-learn dataset ("digits", "breast-cancer", "diabetes", "iris" or "wine");
             "fashion-mnist"; a directory of IDX files; a .csv, .tsv, .parquet, .npz or LIBSVM file;
-            or FILE.py:FUNCTION. experiment.md describes them. "devices": each device has data of
-            its own, which the server never gets; then the keys from `test` on can be given, too.
-        label: The column of a table that has the labels.
-        owner: The column of a table that says whose sample it is, such as a user or a hospital. It
-            is no feature.
-        split: How samples are split into subsets: "label", in the order of their labels (with as
-            many devices as classes, one class each); "dirichlet", each class in random
-            proportions from a Dirichlet distribution; "similarity", a fraction at random and the
-            others sorted by label; "iid", at random; "owner", a subset for each owner (default:
-            "owner" if the key `owner` is given, "label" for classes of images, else "iid").
-        split_among: "honest": the samples are split among the honest devices, and each Byzantine
-            one gets a random part of them as well; "all": among all devices, so that the samples
-            of Byzantine ones are lost to training (default: "honest" if each device keeps one
-            subset, the same devices are Byzantine in all rounds, and the split is not by owner
-            or with `sizes`).
-        weights: "equal": f_k is the mean loss of the m_k samples of subset k, and all vectors
-            count the same; "samples": each vector counts m_k times in the rule, one sample one
-            vote, as weights.md describes; "scaled": f_k is multiplied by
-            N m_k / m, so that the mean of all gradients is that of all m samples, as gradient
-            codes assume, but their lengths differ (default: "equal").
-        alpha: Parameter of the Dirichlet distribution; small values give subsets of few classes.
-        similarity: γ, the fraction of the samples that split = "similarity" splits at random.
-        sizes: The number of training samples of each subset; any others are left out (default: all
-            samples, as the split divides them).
-        held_out: Fraction of the samples held out of training to measure accuracy (default: 0.2,
-            or the test set that the data comes with). With "devices": of its own samples, by a
-            device that reports.
-        standardize: Whether features, and the labels of a regression, are scaled to mean 0 and
-            variance 1 over the training samples, constant ones to 0. With "devices" the scales are
-            combined from those of the devices; "test": they are those of the server's samples
-            (default: labels, and features unless they are images or go to an embedding).
-        data_seed: Seed of the split (default: the run's seed).
-        classes: The labels of the classes in their order, or K for the labels 0 … K−1 (default:
-            those in the data, with "devices" in `test`, in ascending order).
-        class_weights: The factor of a sample's loss for each class; "balanced": those with which
-            all classes count the same, with "devices" in `test` (default: 1).
-        test: The server's own samples, on which the model is evaluated; named as in `data`.
-        columns: The columns of the devices' tables without `label` (default: as in `test`).
-        shape: The shape of a sample in other files of the devices (default: as in `test`).
-        means: The mean of each feature, which devices subtract to standardize their samples
-            (default: as `standardize` says).
-        deviations: The standard deviation of each feature, by which devices then divide; a feature
-            with 0 becomes 0 (default: as `standardize` says).
-        label_scale: The mean and the standard deviation of the labels of a regression (default: as
-            `standardize` says).
+            or FILE.py:FUNCTION (see experiment.md). "devices" means federated data, which never
+            leaves the devices, and enables `test` and the keys after it.
+        label: The label column of a table.
+        owner: The column of a table that names each sample's owner, such as a user or a hospital.
+            It is not used as a feature.
+        split: The partition into subsets. "iid": at random. "label": sorted by label, which gives
+            one class per device if there are as many devices as classes. "dirichlet": each class
+            in Dirichlet-distributed proportions. "similarity": partly at random, partly sorted by
+            label. "owner": one subset per owner (default: "owner" if the key `owner` is set,
+            "label" for image classification, otherwise "iid").
+        split_among: "honest" splits the samples among the honest devices, and gives Byzantine
+            devices random copies. "all" splits them among all devices, so the samples of Byzantine
+            devices are lost (default: "honest" if each device keeps one subset, the Byzantine
+            devices never change, and the split uses neither owners nor `sizes`).
+        weights: The weighting of subsets; subset k has m_k samples. "equal": f_k is the subset's
+            mean loss, and all updates count equally. "samples": the aggregator weights each update
+            by m_k (see weights.md). "scaled": f_k is multiplied by N m_k / m, so the mean gradient
+            equals the gradient over all m samples, as gradient codes assume, but gradient norms
+            differ (default: "equal").
+        alpha: The concentration of the Dirichlet split; smaller values are more non-IID.
+        similarity: γ, the fraction of samples that split = "similarity" assigns at random.
+        sizes: The number of training samples in each subset; surplus samples are dropped (default:
+            all samples are used).
+        held_out: The fraction of samples held out for evaluation (default: 0.2, or the dataset's
+            own test set). With "devices", each reporting device holds out this fraction.
+        standardize: Scale features and regression targets to mean 0 and variance 1 over the
+            training samples; constant features become 0. With "devices", the statistics are
+            aggregated from the devices, or taken from the test set if the value is "test"
+            (default: true, except for images and the inputs of an embedding).
+        data_seed: The seed of the split (default: the run's seed).
+        classes: The class labels in order, or K for the labels 0 … K−1 (default: the sorted labels
+            of the data, or of `test` with "devices").
+        class_weights: The loss weight of each class, or "balanced" to give all classes the same
+            total weight; with "devices", classes are counted in `test` (default: 1).
+        test: The server's test set, in any form that `data` accepts.
+        columns: The feature columns of the devices' tables (default: the columns of `test`).
+        shape: The shape of one sample, for devices whose data is not a table (default: as in
+            `test`).
+        means: The mean of each feature, for standardization (default: see `standardize`).
+        deviations: The standard deviation of each feature; 0 disables the feature (default: see
+            `standardize`).
+        label_scale: The mean and standard deviation of regression targets (default: see
+            `standardize`).
     """
 
-    # Keys that devices do not need, and the server does not send to them.
+    # Keys that are not sent to devices that receive their data from the server.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = (
         "data",
         "label",
@@ -96,10 +94,9 @@ class SampleData:
         "data_seed",
         "classes",
     )
-    # Keys that not even devices with data of their own are sent.
+    # Keys that are never sent to devices.
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test",)
-    # Keys that need `data = "devices"`.
-    DEVICE_KEYS: ClassVar[tuple[str, ...]] = KEYS
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = _DEVICE_KEYS
 
     data: str = "digits"
     label: str = "label"
@@ -124,55 +121,99 @@ class SampleData:
 
     def __post_init__(self) -> None:
         require(0 < self.alpha < np.inf, "alpha", self.alpha, "must be a positive number")
-        requirement = "must be from 0 to 1"
-        require(0 <= self.similarity <= 1, "similarity", self.similarity, requirement)
+        require(0 <= self.similarity <= 1, "similarity", self.similarity, "must be from 0 to 1")
         held_out = self.held_out_fraction
         require(0 < held_out < 1, "held_out", held_out, "must be between 0 and 1")
         require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
-        requirement = "must be true or false without the key test"
-        require(self.standardize != "test" or bool(self.test), "standardize", "test", requirement)
+        if self.standardize == "test" and not self.test:
+            raise _conflict("standardize", '= "test" requires a test set; set the key test')
         self._check_classes()
         if self.data == DEVICES:
-            check_keys(self)
+            self._check_device_keys()
+            self._check_scales()
             return
-        if not is_table_file(self.data):
-            requirement = "must be left out, since only .csv, .tsv and .parquet files have columns"
-            require(self.label == "label", "label", self.label, requirement)
-            require(self.owner is None, "owner", self.owner, requirement)
-        for key in self.DEVICE_KEYS:
-            requirement = 'must be left out unless data = "devices"'
-            require(getattr(self, key) is None, key, getattr(self, key), requirement)
+        for key, default in (("label", "label"), ("owner", None)):
+            if getattr(self, key) != default and not is_table_file(self.data):
+                raise _conflict(
+                    key, "names a column, but data is not a .csv, .tsv or .parquet file"
+                )
+        self._forbid(self.DEVICE_KEYS, 'can only be set with data = "devices"')
+
+    def _forbid(self, keys: tuple[str, ...], reason: str) -> None:
+        for key in keys:
+            if getattr(self, key) is not None:
+                raise _conflict(key, reason)
 
     def _check_classes(self) -> None:
         classes, weights = self.classes, self.class_weights
-        for key, value in (("classes", classes), ("class_weights", weights)):
-            valid = value is None or not self.is_regression()
-            require(valid, key, value, "must be left out in a regression")
+        if self.is_regression():
+            self._forbid(("classes", "class_weights"), "cannot be set in a regression")
         if classes is not None:
             count = classes if isinstance(classes, int) else len({*map(normal_name, classes)})
-            valid = 2 <= count <= _MAX_CLASSES and (
-                isinstance(classes, int) or count == len(classes)
-            )
-            requirement = "must be two or more different labels, or their number"
-            require(valid, "classes", classes, requirement)
+            distinct = isinstance(classes, int) or count == len(classes)
+            requirement = "must be a list of two or more distinct labels, or their number"
+            require(distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
         if isinstance(weights, tuple):
             valid = all(0 < weight < np.inf for weight in weights)
             require(valid, "class_weights", weights, "must be positive numbers")
 
+    def _check_device_keys(self) -> None:
+        reason = 'cannot be combined with data = "devices"'
+        self._forbid(
+            ("owner", "split", "split_among", "sizes"), f"{reason}, which is already split"
+        )
+        if self.weights == "scaled":
+            raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
+        columns, shape = self.columns, self.shape
+        needed = {
+            "columns (or shape)": not (columns or shape),
+            "classes": self.classes is None and not self.takes_numbers(),
+            "numeric class_weights": self.class_weights == "balanced",
+        }
+        if self.test is None and (missing := " and ".join(filter(needed.get, needed))):
+            message = f'data = "devices" needs a description of the data: set test, or {missing}'
+            raise ConfigError(message, key="test", code="missing")
+        if columns is not None:
+            self._forbid(("shape",), "cannot be combined with columns")
+            distinct = len({*columns, self.label}) == len(columns) + 1 > 1
+            require(distinct, "columns", columns, "must be distinct names, excluding the label")
+        valid = shape is None or min(shape, default=0) > 0
+        require(valid, "shape", shape, "must be positive integers")
+
+    def _check_scales(self) -> None:
+        means, deviations = self.means or (), self.deviations or ()
+        is_described = self.columns is not None or self.shape is not None
+        count = prod(self.sample_shape) if is_described else len(means)
+        if len(means) != len(deviations) or len(means) not in (0, count):
+            message = f"means and deviations must both have {count} entries, one per feature"
+            raise ConfigError(message, key="deviations", code="mismatch")
+        require(bool(np.isfinite(means).all()), "means", means, "must be finite")
+        valid = all(0 <= deviation < np.inf for deviation in deviations)
+        require(valid, "deviations", deviations, "must be finite and at least 0")
+        if (scale := self.label_scale) is not None:
+            if not self.is_regression():
+                raise _conflict("label_scale", "can only be set in a regression")
+            valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
+            require(valid, "label_scale", scale, "must be a mean and a positive standard deviation")
+
+    @property
+    def sample_shape(self) -> tuple[int, ...]:
+        """The shape of one sample according to `columns` or `shape`."""
+        return (len(self.columns),) if self.columns else self.shape or ()
+
     @property
     def class_labels(self) -> tuple[str, ...] | None:
-        """The labels that the key `classes` gives, as text."""
+        """The labels given by the key `classes`, as text."""
         classes = range(self.classes) if isinstance(self.classes, int) else self.classes
         return None if classes is None else tuple(map(str, classes))
 
     @property
     def held_out_fraction(self) -> float:
-        """The fraction of the samples to hold out, if the data has no test set."""
         return _HELD_OUT if self.held_out is None else self.held_out
 
     @property
     def splits_among_honest(self) -> bool:
-        """True if only honest devices get subsets, provided that each keeps its own."""
+        """True if the data is split among the honest devices only, when each keeps its subset."""
         if self.split_among is not None:
             return self.split_among == "honest"
         return self.data != DEVICES and self._split_kind != "owner" and self.sizes is None
@@ -182,7 +223,7 @@ class SampleData:
         return self.split or (None if self.owner is None else "owner")
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        """The same problem with the paths in `data` and `test` resolved against `directory`."""
+        """Resolve the paths in `data` and `test` against `directory`."""
         data = self.data if self.data == DEVICES else resolve_data(self.data, directory)
         return replace(self, data=data, test=self.test and resolve_data(self.test, directory))
 
@@ -207,7 +248,7 @@ class SampleData:
         if self.weights != "scaled":
             train["scales"] = 1 / sizes
         if classes and self.class_weights == "balanced":
-            # If subsets count the same, the samples of a small one count more.
+            # If all subsets count equally, the samples of a small subset count more.
             shares = np.repeat(1 / sizes, sizes) if self.weights in (None, "equal") else None
             counts = np.bincount(data.train["labels"].astype(np.intp), shares, len(classes))
             train["class_weights"] = balanced_weights(counts)
@@ -216,79 +257,73 @@ class SampleData:
         return Data(train, held_out, encoding=encoding, warnings=warnings)
 
     def encoded(self, encoding: Encoding, features: Array, labels: Array) -> Arrays:
-        """Arranged samples as the problem's objective uses them."""
+        """Convert arranged samples to the arrays that the objective uses."""
         return self.preprocessed(encoding.scaled(features, labels))
 
     def class_arrays(self, encoding: Encoding) -> Arrays:
-        """The arrays `classes` and `class_weights` of the training data, as far as keys say."""
+        """The training arrays `classes` and `class_weights`, where the settings define them."""
         if encoding.classes is None:
             return {}
         count, weights = len(encoding.classes), self.class_weights
         arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
         if isinstance(weights, tuple):
-            requirement = f"must be {count} numbers, for {listed(encoding.classes)}"
+            requirement = f"must have one number for each class ({listed(encoding.classes)})"
             require(len(weights) == count, "class_weights", weights, requirement)
             arrays["class_weights"] = np.array(weights, np.float64)
         return arrays
 
     def classes_of(self, source: str, labels: Array) -> tuple[str, ...] | None:
-        """The classes among the labels of a source, in ascending order; None for numbers."""
+        """The sorted classes that occur in a source; None in a regression."""
         return None if self.is_regression() else class_names(source, labels)
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        """`features` and `labels`, among other arrays, as the problem's objective uses them."""
+        """Apply problem-specific preprocessing to `features` and `labels`."""
         return arrays
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
-        """Check whether samples of this shape are standardized: by default rows, but no images."""
+        """Return True if samples of this shape are standardized; by default, images are not."""
         return len(shape) == 1 if self.standardize is None else bool(self.standardize)
 
     def standardizes_labels(self) -> bool:
         return self.is_regression() and self.standardize is not False
 
     def is_regression(self) -> bool:
-        """Check whether the model's output estimates the label, a number."""
         return False
 
     def takes_numbers(self) -> bool:
-        """Check whether labels may be real numbers."""
+        """Return True if labels may be real numbers."""
         return self.is_regression()
 
     def read(self) -> Samples:
-        """The samples with the labels of their source."""
+        """Read `data`, with its original labels."""
         return self.read_source(self.data)
 
     def read_source(self, source: str) -> Samples:
-        """The samples of `data`, of `test` or of a device."""
+        """Read `data`, `test` or a device's source."""
         return read_samples(source, self.label, self.owner)
 
     def read_privately(self, source: str) -> Samples:
-        """The samples of a device with a ledger, whose errors the server must not choose."""
+        """Read a device's source without errors that would leak its values to the server."""
         if is_table_file(source) and type(self).read_source is SampleData.read_source:
             return read_private_table(source, self.label)
         return self.read_source(source)
 
     def read_subsets(self, subsets: int) -> Samples:
-        """The samples that are to be split into so many subsets."""
+        """Read the samples that will be split into this many subsets."""
         return self.read()
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
-        """One encoded sample, which stands in for data that a process lacks."""
+        """One encoded placeholder sample, for a process that has no data."""
         label = np.zeros(1, np.float64 if encoding.classes is None else np.int64)
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
-        """Hold out samples if there is no test set, and split the others into subsets.
-
-        Raises:
-            ConfigError: The samples cannot be split like this.
-        """
-        if samples.test and self.held_out is not None:
-            requirement = "must be left out, since the data has a test set of its own"
-            raise invalid("held_out", self.held_out, requirement)
-        # By label, a rare class of a table would have as many devices as a frequent one.
+        """Hold out samples unless there is a test set, and split the rest into subsets."""
+        if samples.test:
+            self._forbid(("held_out",), "cannot be set, because the data includes a test set")
+        # Tables default to IID: a label split gives a rare class as many devices as a frequent one.
         are_image_classes = samples.features.ndim > 2 and not self.is_regression()
-        split = split_samples(
+        kept, sizes, held_out = split_samples(
             samples.labels,
             subsets,
             run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA),
@@ -299,22 +334,28 @@ class SampleData:
             owners=samples.owners,
             sizes=self.sizes,
         )
-        features, labels = samples.features[split.train], samples.labels[split.train]
-        test_features, test_labels = samples.test or (
-            samples.features[split.held_out],
-            samples.labels[split.held_out],
-        )
-        return Data(
-            {"features": features, "labels": labels, "sizes": split.sizes},
-            {"features": test_features, "labels": test_labels},
-        )
+        train = {"features": samples.features[kept], "labels": samples.labels[kept], "sizes": sizes}
+        test = samples.test or (samples.features[held_out], samples.labels[held_out])
+        return Data(train, {"features": test[0], "labels": test[1]})
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:
-    """Check whether a problem has `data = "devices"`."""
     return isinstance(problem, SampleData) and problem.data == DEVICES
 
 
 def weights_by_samples(problem: object) -> bool:
-    """Check whether a problem has `weights = "samples"`."""
     return isinstance(problem, SampleData) and problem.weights == "samples"
+
+
+@contextmanager
+def reading_test_set() -> Iterator[None]:
+    """Attribute errors in a data source to the key `test` instead of `data`."""
+    try:
+        yield
+    except ConfigError as error:
+        key = "test" if error.key == "data" else error.key
+        raise ConfigError(f"test: {error}", key=key, code=error.code) from error
+
+
+def _conflict(key: str, reason: str) -> ConfigError:
+    return ConfigError(f"{key} {reason}", key=key, code="conflict")

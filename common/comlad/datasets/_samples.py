@@ -1,4 +1,4 @@
-"""Samples as a source has them, before they are split into subsets."""
+"""Samples as read from a data source, before they are split into subsets."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -8,32 +8,32 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import invalid, require
+from comlad.errors import ConfigError, ErrorCode
 
 Array = NDArray[Any]
 
-# As R, pandas, SQL, spreadsheets and UCI's data sets write them. "None" is often a class.
+# The spellings of R, pandas, SQL, spreadsheets and the UCI datasets. "None" is often a class name.
 MISSING_VALUES = frozenset(
     {"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "?"}
 )
-TRUTH_VALUES = {"true": 1.0, "false": 0.0}
+BOOLEANS = {"true": 1.0, "false": 0.0}
 
-_SHOWN = 10  # names in a message
+_SHOWN = 10  # the maximum number of names in a message
 
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """Labelled samples, and the source's own test set if it has one.
+    """Labelled samples, with the source's test set if it has one.
 
     Args:
-        features: Numbers of any shape (m, …): float32, float64, or uint8 for pixels of images.
-        labels: Classes, as whole numbers or strings, or real targets; shape (m,).
-        owners: Whose sample it is, such as a user or a hospital; shape (m,).
+        features: Shape (m, …); float32, float64, or uint8 for images.
+        labels: Classes (integers or strings) or regression targets, shape (m,).
+        owners: The user or site that each sample belongs to, shape (m,).
         test: The features and labels of the test set.
-        columns: The names of the features, if the source has columns.
-        omits_zeros: Whether the source may lack the last features, if they are 0 in all samples.
-        has_labels: False for samples whose labels are to be predicted; `labels` are then zeros.
-        is_empty: With a ledger, the samples that add nothing to a gradient, shape (m,).
+        columns: The feature names, if the source has any.
+        omits_zeros: True if the format drops trailing features that are 0 in all samples.
+        has_labels: False if the labels are unknown; `labels` is then all zeros.
+        is_empty: With a privacy ledger, marks the samples that gradients ignore; shape (m,).
     """
 
     features: Array
@@ -48,7 +48,7 @@ class Samples:
     @classmethod
     def checked(
         cls,
-        data: str,
+        source: str,
         features: Any,
         labels: Any,
         *,
@@ -56,44 +56,51 @@ class Samples:
         test: Any = None,
         columns: tuple[str, ...] | None = None,
     ) -> "Samples":
-        """The samples with arrays of the types above.
-
-        Raises:
-            ConfigError: They are not samples; names the key `data` and its value.
-        """
+        """Validate array-like objects and convert them to the types listed above."""
         columns = columns or _column_names(features)
-        features, labels = _pair(data, features, labels, "")
+        features, labels = _checked_pair(source, features, labels, "")
         if owners is not None:
             owners = np.asarray(owners)
-            requirement = f"owners has shape {owners.shape}: must be {labels.shape}, as of labels"
-            require(owners.shape == labels.shape, "data", data, requirement)
+            problem = f"owners has shape {owners.shape}, but labels has shape {labels.shape}"
+            check_data(owners.shape == labels.shape, source, problem, "mismatch")
         if test is not None:
-            found_columns = _column_names(test[0]) or columns
-            requirement = "test_features must have the columns of features, in the same order"
-            require(columns in (None, found_columns), "data", data, requirement)
-            test = _pair(data, test[0], test[1], "test_")
-            found, needed = (f"{x.dtype} {x.shape[1:]}" for x in (test[0], features))
-            requirement = f"test samples are {found}: must be {needed}, as in training"
-            require(found == needed, "data", data, requirement)
+            agree = columns in (None, _column_names(test[0]) or columns)
+            problem = "test_features must have the same columns as features, in the same order"
+            check_data(agree, source, problem, "mismatch")
+            test = _checked_pair(source, test[0], test[1], "test_")
+            found, expected = (f"{x.dtype} {x.shape[1:]}" for x in (test[0], features))
+            problem = f"test samples are {found}, but training samples are {expected}"
+            check_data(found == expected, source, problem, "mismatch")
         return cls(features, labels, owners, test, columns)
 
     @classmethod
     def unlabelled(
-        cls, data: str, features: Array, columns: tuple[str, ...] | None = None
+        cls, source: str, features: Array, columns: tuple[str, ...] | None = None
     ) -> "Samples":
-        """Checked samples without labels."""
-        samples = cls.checked(data, features, np.zeros(features.shape[:1]), columns=columns)
+        samples = cls.checked(source, features, np.zeros(features.shape[:1]), columns=columns)
         return replace(samples, has_labels=False)
 
     def test_set(self) -> "Samples":
-        """The source's test set; all samples if it has none."""
+        """The source's test set, or all samples if it has none."""
         if self.test is None:
             return self
         return replace(self, features=self.test[0], labels=self.test[1], owners=None, test=None)
 
 
+def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
+    """The error for an unusable data source: "patients.csv: PROBLEM"."""
+    return ConfigError(f"{source}: {problem}", key="data", code=code)
+
+
+def check_data(
+    is_valid: bool, source: str, problem: str, code: ErrorCode = "invalid-value"
+) -> None:
+    if not is_valid:
+        raise data_error(source, problem, code)
+
+
 def listed(names: Sequence[str]) -> str:
-    """Names for a message; of many the first ten, and how many more."""
+    """Join names for a message, abbreviating a long list."""
     more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
     return ", ".join(names[:_SHOWN]) + more
 
@@ -103,18 +110,18 @@ def is_number(text: str) -> bool:
         float(text)
     except ValueError:
         return False
-    return "_" not in text  # Python ignores it between digits
+    return "_" not in text  # float() ignores underscores between digits
 
 
 def _column_names(features: Any) -> tuple[str, ...] | None:
-    """The names of a DataFrame's columns, if they are different strings."""
+    """The column names of a DataFrame, if they are distinct strings."""
     names = tuple(getattr(features, "columns", ()))
     are_names = all(isinstance(name, str) for name in names) and len({*names}) == len(names)
     return names if names and are_names else None
 
 
 def _typed(values: Any) -> Array:
-    """An array of strings or numbers in place of Python objects, which pandas has for texts."""
+    """Convert to an array, replacing pandas' object dtype by strings or numbers."""
     array = np.asarray(values)
     if array.dtype != object:
         return array
@@ -126,36 +133,33 @@ def _typed(values: Any) -> Array:
     return array
 
 
-def _pair(data: str, features: Any, labels: Any, prefix: str) -> tuple[Array, Array]:
-    requirement = f"{prefix}features are a sparse matrix: must be dense, as from .toarray()"
-    require(not hasattr(features, "toarray"), "data", data, requirement)
+def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple[Array, Array]:
+    x, y = f"{prefix}features", f"{prefix}labels"
+    problem = f"{x} is a sparse matrix; convert it with .toarray()"
+    check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
     try:
         features, labels = _typed(features), _typed(labels)
-    except Exception as error:  # such as a RuntimeError of torch
-        requirement = f"{prefix}features and {prefix}labels must be numpy arrays ({error})"
-        raise invalid("data", data, requirement) from error
-    if features.dtype.kind not in "biuf":
-        raise invalid("data", data, f"{prefix}features must be finite numbers")
+    except Exception as error:  # for example PyTorch's RuntimeError
+        problem = f"{x} and {y} cannot be converted to numpy arrays ({error})"
+        raise data_error(source, problem, "wrong-type") from error
+    check_data(features.dtype.kind in "biuf", source, f"{x} must be numbers", "wrong-type")
     if not (finite := np.isfinite(features)).all():
-        first = tuple(np.argwhere(~finite)[0].tolist())
-        found = f"{prefix}features{list(first)} is {features[first]}"
-        raise invalid("data", data, f"{found}: {prefix}features must be finite numbers")
-    if labels.dtype.kind not in "biufU" or (
-        labels.dtype.kind == "f" and not np.isfinite(labels).all()
-    ):
-        raise invalid("data", data, f"{prefix}labels must be finite numbers or strings")
+        first = np.argwhere(~finite)[0].tolist()
+        problem = f"{x}{first} is {features[*first]}; features must be finite"
+        raise data_error(source, problem, "not-finite")
+    kind = labels.dtype.kind
+    check_data(kind in "biufU", source, f"{y} must be numbers or strings", "wrong-type")
+    check_data(
+        kind != "f" or np.isfinite(labels).all(), source, f"{y} must be finite", "not-finite"
+    )
     if features.ndim < 2 or labels.shape != features.shape[:1] or 0 in features.shape[1:]:
-        requirement = (
-            f"{prefix}features {features.shape} and {prefix}labels {labels.shape}: "
-            "must be (m, …) and (m,) for m samples"
-        )
-        raise invalid("data", data, requirement)
-    require(len(labels) > 0, "data", data, f"{prefix}features must have at least one sample")
-    if labels.dtype.kind == "U":
+        problem = f"{x} and {y} have shapes {features.shape} and {labels.shape}"
+        raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")
+    check_data(len(labels) > 0, source, f"{x} contains no samples", "missing")
+    if kind == "U":
         labels = np.char.strip(labels)
         if (is_missing := np.isin(labels, list(MISSING_VALUES))).any():
-            found = f"{prefix}labels[{is_missing.argmax()}] is {str(labels[is_missing][0])!r}"
-            raise invalid("data", data, f"{found}, a missing value: must be a number or name")
+            raise data_error(source, f"{y}[{is_missing.argmax()}] is a missing value", "missing")
     are_pixels = features.dtype == np.uint8 and features.ndim > 2
     keeps_type = are_pixels or features.dtype in (np.float32, np.float64)
     return features if keeps_type else features.astype(np.float64), labels

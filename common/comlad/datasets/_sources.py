@@ -1,4 +1,4 @@
-"""Sources of samples, all named by the key `data`."""
+"""Data sources: everything that the key `data` can name."""
 
 from collections.abc import Sequence
 from functools import cache
@@ -6,79 +6,71 @@ from importlib import import_module
 from pathlib import Path, PurePath
 from typing import Any
 
-from comlad.config import DEVICE_ID, invalid, is_reference, loaded_function, require
+from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
 from comlad.datasets._libsvm import read_libsvm
 from comlad.datasets._npz import read_npz
-from comlad.datasets._samples import Array, Samples
+from comlad.datasets._samples import Array, Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
 
-# Sets that come with scikit-learn, each with its loader.
-PACKAGED = {
-    "breast-cancer": "load_breast_cancer",
-    "diabetes": "load_diabetes",
-    "digits": "load_digits",
-    "iris": "load_iris",
-    "wine": "load_wine",
-}
+# The datasets that ship with scikit-learn.
+PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
 NAMED = (*PACKAGED, "fashion-mnist")
 
-# Where Debian's package dataset-fashion-mnist has its files.
+# Installed by the Debian package dataset-fashion-mnist.
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
-def read_samples(data: str, label: str = "label", owner: str | None = None) -> Samples:
-    """Read the samples that `data` names.
+def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
+    """Read a data source; raises ConfigError if it is missing or malformed.
 
     Args:
-        data: A name of `NAMED`, the path of a directory or file, or FILE.py:FUNCTION.
-        label: The column of the labels in a table.
-        owner: The column of the owners in a table.
-
-    Raises:
-        ConfigError: There is no such source, or it is malformed; names the key `data`.
+        source: A name in `NAMED`, the path of a file or directory, or FILE.py:FUNCTION.
+        label: The label column of a table.
+        owner: The owner column of a table.
     """
-    requirement = f'must be one source; {DEVICE_ID} belongs in --data, with data = "devices"'
-    require(DEVICE_ID not in data, "data", data, requirement)
-    if data in PACKAGED:
-        return _read_packaged(data)
-    if data == "fashion-mnist":
-        return _read_fashion_mnist()
-    if is_reference(data):
-        return _read_function(data)
-    return _read_path(data, label, owner)
+    problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
+    check_data(DEVICE_ID not in source, source, problem)
+    if source in PACKAGED:
+        return _read_packaged(source)
+    if source == "fashion-mnist":
+        fix = "install the Debian package dataset-fashion-mnist, or set data to your own copy"
+        problem = f"{_FASHION_MNIST} does not exist; {fix}"
+        check_data(_FASHION_MNIST.is_dir(), source, problem, "not-installed")
+        return read_idx_directory(str(_FASHION_MNIST))
+    if is_reference(source):
+        result = call_function(source)
+        if not isinstance(result, tuple | list) or len(result) not in (2, 4):
+            expected = "(features, labels) or (features, labels, test_features, test_labels)"
+            raise data_error(source, f"the function must return {expected}", "wrong-type")
+        return Samples.checked(source, *result[:2], test=result[2:] or None)
+    return _read_path(source, label, owner)
 
 
-def read_new_samples(data: str, label: str, columns: Sequence[str] | None) -> Samples:
-    """Read samples to predict: files need no labels, and of a source with a test set that is read.
+def read_new_samples(source: str, label: str, columns: Sequence[str] | None) -> Samples:
+    """Read samples for a prediction: labels are optional, and a test set takes precedence.
 
-    Args:
-        data: As for `read_samples`.
-        label: The column of the labels, if a table has them.
-        columns: The columns of a table that are read; None: the model knows none.
-
-    Raises:
-        ConfigError: There is no such source, or it is malformed.
+    `columns` are the model's features; None if it was trained without column names.
     """
-    if Path(data).is_file() and is_table_file(data):
-        requirement = "must be an .npz file: the model was trained on columns without names"
-        require(columns is not None, "data", data, requirement)
-        return read_table(data, label, None, columns)
-    if Path(data).is_file() and data.endswith(".npz"):
-        return read_npz(data, needs_labels=False).test_set()
-    return read_samples(data).test_set()
+    if Path(source).is_file() and is_table_file(source):
+        problem = "the model was trained without column names; use an .npz file"
+        check_data(columns is not None, source, problem, "mismatch")
+        return read_table(source, label, None, columns)
+    if Path(source).is_file() and source.endswith(".npz"):
+        return read_npz(source, needs_labels=False).test_set()
+    return read_samples(source).test_set()
 
 
-def resolve_data(data: str, directory: PurePath) -> str:
-    """`data` with its path, if it is one, resolved against `directory`."""
-    return data if data in NAMED else str(directory / data)
+def resolve_data(source: str, directory: PurePath) -> str:
+    """Resolve a relative path against `directory`; dataset names stay unchanged."""
+    return source if source in NAMED else str(directory / source)
 
 
-def source_files(data: str) -> list[Path]:
-    """The files that `data` names: none for a set of `NAMED`, and of a function its Python file."""
-    if data in NAMED:
+def source_files(source: str) -> list[Path]:
+    """The files behind a source: none for a named dataset, the Python file for a function."""
+    if source in NAMED:
         return []
-    path = Path(data.rpartition(":")[0] if is_reference(data) else data)
+    path = Path(source.rpartition(":")[0] if is_reference(source) else source)
     if path.is_file():
         return [path]
     if path.is_dir() or has_idx_files(path):
@@ -86,75 +78,50 @@ def source_files(data: str) -> list[Path]:
     return []
 
 
-def call_function(data: str) -> Any:
-    """Call FILE.py:FUNCTION without arguments; its error becomes a ConfigError."""
-    function = loaded_function(data)
+def call_function(source: str) -> Any:
+    """Call FILE.py:FUNCTION without arguments, and turn any exception into a ConfigError."""
+    function = loaded_function(source)
     try:
         return function()
     except Exception as error:
-        raise invalid("data", data, f"fails with {type(error).__name__}: {error}") from error
+        problem = f"the function raised {type(error).__name__}: {error}"
+        raise data_error(source, problem, "failed") from error
 
 
-def _read_function(data: str) -> Samples:
-    """The samples that a function returns as two or four arrays."""
-    result = call_function(data)
-    if not isinstance(result, tuple | list) or len(result) not in (2, 4):
-        requirement = (
-            "must return (features, labels) or (features, labels, test_features, test_labels)"
-        )
-        raise invalid("data", data, requirement)
-    return Samples.checked(data, *result[:2], test=result[2:] or None)
-
-
-def _read_path(data: str, label: str, owner: str | None) -> Samples:
-    path = Path(data)
+def _read_path(source: str, label: str, owner: str | None) -> Samples:
+    path = Path(source)
     if path.is_dir() or has_idx_files(path):
-        return read_idx_directory(data)
-    if is_idx_file(path):
-        raise invalid("data", data, "must be the directory of this file, which has the labels too")
+        return read_idx_directory(source)
+    check_data(not is_idx_file(path), source, "name the directory instead of a single IDX file")
     if not path.is_file():
-        raise invalid("data", data, f"does not exist{'' if path.suffix else _names(path.name)}")
+        check_data(not path.suffix, source, "the file does not exist", "unreadable")
+        from difflib import get_close_matches  # imported late to save memory
+
+        hint = "".join(f"did you mean {x!r}? " for x in get_close_matches(path.name, NAMED, n=1))
+        choices = f"{hint}give a path or one of {', '.join(sorted(NAMED))}"
+        raise data_error(source, f"no such file or dataset; {choices}", "unknown-name")
     if path.suffix == ".npz":
-        return read_npz(data)
-    return read_table(data, label, owner) if is_table_file(data) else read_libsvm(data)
+        return read_npz(source)
+    return read_table(source, label, owner) if is_table_file(source) else read_libsvm(source)
 
 
-def _names(name: str) -> str:
-    """The rest of an error message: the sets that have a name."""
-    from difflib import get_close_matches  # only an error needs its memory
-
-    near = get_close_matches(name, NAMED, n=1)
-    hint = f"did you mean {near[0]!r}? " if near else ""
-    return f"; {hint}must be a path or one of {', '.join(sorted(NAMED))}"
-
-
-def _read_packaged(data: str) -> Samples:
+def _read_packaged(name: str) -> Samples:
     try:
-        import_module("sklearn.datasets")
+        datasets = import_module("sklearn.datasets")
     except ImportError as error:
-        requirement = "needs scikit-learn, which is not installed: pip install 'comlad[lab]'"
-        raise invalid("data", data, requirement) from error
-    features, labels, names = _load_packaged(data)
-    if data == "digits":
-        return Samples.checked(data, features.reshape(-1, 8, 8) / 16, labels)
-    return Samples.checked(data, features, labels, columns=names)
+        problem = "this dataset requires scikit-learn: pip install 'comlad[lab]'"
+        raise data_error(name, problem, "not-installed") from error
+    features, labels, columns = _load(getattr(datasets, f"load_{name.replace('-', '_')}"))
+    if name == "digits":
+        return Samples.checked(name, features.reshape(-1, 8, 8) / 16, labels)
+    return Samples.checked(name, features, labels, columns=columns)
 
 
-@cache  # a study of many small runs would spend a third of its time reading text
-def _load_packaged(data: str) -> tuple[Array, Array, tuple[str, ...]]:
-    """Features and labels of one of scikit-learn's data sets, read-only, and columns' names."""
-    loaded = getattr(import_module("sklearn.datasets"), PACKAGED[data])()
+@cache  # a study of many small runs would otherwise spend a third of its time parsing text
+def _load(loader: Any) -> tuple[Array, Array, tuple[str, ...]]:
+    """The read-only features and labels of a scikit-learn dataset, and its column names."""
+    loaded = loader()
     features, labels = loaded["data"], loaded["target"]
     features.setflags(write=False)
     labels.setflags(write=False)
     return features, labels, tuple(map(str, loaded["feature_names"]))
-
-
-def _read_fashion_mnist() -> Samples:
-    if not _FASHION_MNIST.is_dir():
-        requirement = (
-            f"{_FASHION_MNIST} does not exist: install Debian's package dataset-fashion-mnist, "
-            "or give a directory with the four files of Fashion-MNIST as data"
-        )
-        raise invalid("data", "fashion-mnist", requirement)
-    return read_idx_directory(str(_FASHION_MNIST))

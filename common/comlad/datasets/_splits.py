@@ -1,35 +1,19 @@
-"""Splits of samples into subsets and held-out samples."""
+"""Split samples into training subsets and a held-out set."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.errors import ConfigError
 
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
 _DIRICHLET_DRAWS = 100
-_RANGES = 10  # of numbers that are split like classes
-
-
-@dataclass(frozen=True, slots=True)
-class SampleSplit:
-    """Indices of the training samples and of the held-out samples of a data set.
-
-    Args:
-        train: The training samples, in the order of their subsets.
-        sizes: Number of training samples of each subset, shape (N,).
-        held_out: The samples for measuring accuracy.
-    """
-
-    train: NDArray[np.intp]
-    sizes: NDArray[np.intp]
-    held_out: NDArray[np.intp]
+_RANGES = 10  # regression targets are binned into this many classes
 
 
 def split_samples(
@@ -43,20 +27,20 @@ def split_samples(
     held_out: float,
     owners: NDArray[Any] | None = None,
     sizes: Sequence[int] | None = None,
-) -> SampleSplit:
-    """Hold out a random fraction of the samples, unless it is 0, and split the others.
+) -> tuple[NDArray[np.intp], NDArray[np.intp], NDArray[np.intp]]:
+    """Hold out a random fraction of the samples, which may be 0, and split the rest.
 
-    With `sizes`, subsets have exactly so many samples, and random others are left out.
+    With `sizes`, the subsets have exactly these sizes and the surplus is dropped at random.
 
-    Raises:
-        ConfigError: No sample would be held out, or a subset would be empty.
+    Returns:
+        The training indices sorted by subset, the size of each subset, and the held-out indices.
     """
     order = rng.permutation(len(labels))
     test, train = np.split(order, [round(held_out * len(order))])
-    requirement = "leaves no sample to measure accuracy on; must be more"
-    require(len(test) > 0 or held_out == 0, "held_out", held_out, requirement)
-    requirement = f"must be at most {len(train)}, the number of training samples"
-    require(subsets <= len(train), "the number of devices", subsets, requirement)
+    require(len(test) > 0 or held_out == 0, "held_out", held_out, "must select at least one sample")
+    if subsets > len(train):
+        message = f"{subsets} devices cannot share {len(train)} training samples; use fewer devices"
+        raise ConfigError(message, key="data", code="conflict")
     if sizes is not None:
         _check_sizes([*sizes], subsets, len(train), split)
         train = train[: sum(sizes)]
@@ -74,27 +58,26 @@ def split_samples(
     elif split == "owner":
         subset_of = owner_split(owners, subsets)[train]
     else:
-        subset_of = even_split(len(train), subsets, rng)
+        subset_of = rng.permutation(np.arange(len(train)) * subsets // len(train))
     counts = np.bincount(subset_of, minlength=subsets)
-    if counts.min() == 0:  # only where no split above has refused it
-        requirement = (
-            "leaves a subset without training samples; hold out fewer, or have fewer devices"
-        )
-        raise invalid("split", split, requirement)
-    return SampleSplit(train[np.argsort(subset_of, kind="stable")], counts, test)
+    if counts.min() == 0:
+        message = f'split = "{split}" leaves some of the {subsets} subsets without training samples'
+        fix = "use fewer devices or hold out fewer samples"
+        raise ConfigError(f"{message}; {fix}", key="split", code="conflict")
+    return train[np.argsort(subset_of, kind="stable")], counts, test
 
 
 def _as_classes(labels: NDArray[Any]) -> NDArray[Any]:
-    """The labels, or their deciles if they are numbers of which most are rare."""
+    """The labels, or their deciles if they are continuous."""
     if labels.dtype.kind != "f" or len(np.unique(labels)) <= max(_RANGES, len(labels) / _RANGES):
         return labels
     return np.searchsorted(np.quantile(labels, np.arange(1, _RANGES) / _RANGES), labels)
 
 
 def label_split(labels: NDArray[Any], subsets: int) -> NDArray[np.intp]:
-    """The subset of each sample, in the order of the labels, with as many subsets for each class.
+    """Assign samples to subsets in label order, with the same number of subsets per class.
 
-    With as many subsets as classes, each subset is one class; with more, classes are divided
+    With as many subsets as classes, each subset is one class. With more, each class is divided
     evenly; with fewer, adjacent classes share a subset.
     """
     classes, codes, counts = np.unique(labels, return_inverse=True, return_counts=True)
@@ -102,22 +85,15 @@ def label_split(labels: NDArray[Any], subsets: int) -> NDArray[np.intp]:
     ranks = np.empty(len(labels), np.intp)
     ranks[order] = np.arange(len(labels)) - np.repeat(np.cumsum(counts) - counts, counts)
     sizes = counts[codes]
-    # In integers, so that rounding cannot move a sample on a boundary.
+    # Integer arithmetic, so that rounding cannot move a sample across a boundary.
     subset_of: NDArray[np.intp] = (codes * sizes + ranks) * subsets // (len(classes) * sizes)
-    if np.bincount(subset_of, minlength=subsets).min() == 0:
-        raise ConfigError(
-            f"split = 'label': leaves some of {subsets} subsets empty; have fewer devices"
-        )
     return subset_of
 
 
 def dirichlet_split(
     labels: NDArray[Any], subsets: int, alpha: float, rng: Generator
 ) -> NDArray[np.intp]:
-    """The subset of each sample, each class being divided in proportions from Dirichlet(alpha).
-
-    Drawn again, up to a hundred times, while a subset is empty.
-    """
+    """Divide each class in Dirichlet(alpha) proportions; draw again if a subset is empty."""
     for _ in range(_DIRICHLET_DRAWS):
         subset_of = np.empty(len(labels), np.intp)
         for label in np.unique(labels):
@@ -128,21 +104,14 @@ def dirichlet_split(
             )
         if np.bincount(subset_of, minlength=subsets).min() > 0:
             return subset_of
-    raise ConfigError(
-        f"alpha = {alpha}: left a subset empty in each of {_DIRICHLET_DRAWS} draws; "
-        "must be larger, or the devices fewer"
-    )
-
-
-def even_split(samples: int, subsets: int, rng: Generator) -> NDArray[np.intp]:
-    """A random subset of each sample; sizes differ by one at most."""
-    return rng.permutation(np.arange(samples) * subsets // samples)
+    message = f"alpha = {alpha} left a subset empty in all {_DIRICHLET_DRAWS} attempts"
+    raise ConfigError(f"{message}; increase it or use fewer devices", key="alpha")
 
 
 def similarity_split(labels: NDArray[Any], subsets: int, similarity: float) -> NDArray[np.intp]:
-    """The subset of each sample: a fraction γ as they come, the others in the order of labels.
+    """Assign a fraction γ of the samples at random, and the rest in label order.
 
-    The samples must be in random order. Both parts are divided evenly (Karimireddy et al., ICML
+    The samples must already be shuffled. Both groups are divided evenly (Karimireddy et al., ICML
     2020, Section 7; ByzFL's gamma_similarity_niid).
     """
     count = int(similarity * len(labels))
@@ -158,15 +127,15 @@ def similarity_split(labels: NDArray[Any], subsets: int, similarity: float) -> N
 def sized_dirichlet_split(
     labels: NDArray[Any], sizes: Sequence[int], alpha: float, rng: Generator
 ) -> NDArray[np.intp]:
-    """The subset of each sample, each subset preferring classes in proportions from Dirichlet(α).
+    """Fill subsets of the given sizes, each with its own Dirichlet(α) class preferences.
 
-    Subsets draw their samples from the smallest to the largest, which gets what is left.
+    The smallest subset draws first, and the largest gets the remaining samples.
     """
     classes, codes = np.unique(labels, return_inverse=True)
     subset_of = np.full(len(labels), -1, np.intp)
     for subset in np.argsort(sizes, kind="stable"):
         left = np.flatnonzero(subset_of < 0)
-        # Never zero, since the classes that it prefers may run out.
+        # Never zero, because the preferred classes may run out.
         odds = rng.dirichlet(np.full(len(classes), alpha))[codes[left]] + 1e-12
         subset_of[rng.choice(left, sizes[subset], replace=False, p=odds / odds.sum())] = subset
     return subset_of
@@ -175,7 +144,7 @@ def sized_dirichlet_split(
 def sized_similarity_split(
     labels: NDArray[Any], sizes: Sequence[int], similarity: float
 ) -> NDArray[np.intp]:
-    """As `similarity_split`, for subsets of these sizes."""
+    """Like `similarity_split`, for subsets of the given sizes."""
     subsets, at_random = np.arange(len(sizes)), (similarity * np.array(sizes)).astype(np.intp)
     count, subset_of = at_random.sum(), np.empty(len(labels), np.intp)
     subset_of[:count] = subsets.repeat(at_random)
@@ -184,22 +153,23 @@ def sized_similarity_split(
 
 
 def _check_sizes(sizes: list[int], subsets: int, samples: int, split: SplitKind) -> None:
-    require(split != "owner", "sizes", sizes, "must be left out: each owner has its own samples")
-    requirement = f"must have a number from 1 up for each of {subsets} subsets"
+    if split == "owner":
+        message = "sizes cannot be combined with a split by owner: the data determines the sizes"
+        raise ConfigError(message, key="sizes", code="conflict")
+    requirement = f"must be {subsets} positive integers, one per subset"
     require(len(sizes) == subsets and min(sizes) >= 1, "sizes", sizes, requirement)
-    requirement = f"add up to {sum(sizes):,}: must be at most the {samples:,} training samples"
+    requirement = f"must sum to at most {samples:,} (the number of training samples)"
     require(sum(sizes) <= samples, "sizes", sizes, requirement)
 
 
 def owner_split(owners: NDArray[Any] | None, subsets: int) -> NDArray[np.intp]:
-    """The subset of each sample, one for each owner in ascending order."""
+    """Give each owner one subset, in ascending order."""
     if owners is None:
-        requirement = (
-            "must be another, since the data does not say whose a sample is: give the column of "
-            "a .csv file as owner, or an .npz file the array owners"
-        )
-        raise invalid("split", "owner", requirement)
+        fix = "set owner to a column of the table, or add the array owners to the .npz file"
+        message = f'split = "owner" requires the owner of each sample; {fix}'
+        raise ConfigError(message, key="owner", code="missing")
     names, subset_of = np.unique(owners, return_inverse=True)
-    requirement = f"must be {len(names)}, the number of owners in the data"
-    require(len(names) == subsets, "the number of devices", subsets, requirement)
+    if len(names) != subsets:
+        message = f"the data has {len(names)} owners, but there are {subsets} devices"
+        raise ConfigError(f"{message}; use one device per owner", key="owner", code="mismatch")
     return subset_of

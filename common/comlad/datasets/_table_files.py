@@ -1,221 +1,236 @@
-"""Readers for tables with named columns: .csv, .tsv and .parquet files."""
+"""Read tables with named columns: .csv, .tsv and .parquet files."""
 
 import csv
 import math
 from array import array
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from comlad.config import invalid, require
-from comlad.datasets._samples import MISSING_VALUES, TRUTH_VALUES, Array, Samples, is_number, listed
+from comlad.datasets._samples import (
+    BOOLEANS,
+    MISSING_VALUES,
+    Array,
+    Samples,
+    check_data,
+    data_error,
+    is_number,
+    listed,
+)
+from comlad.errors import ConfigError
 
 _DELIMITERS = {".csv": (",", "commas"), ".tsv": ("\t", "tabs")}
-# pandas gives a column without a name the second one, and writes it so.
-_ROW_NAMES = ("", "Unnamed: 0")
-_WITHOUT_ROW_NAMES = "to_csv of pandas: index=False; write.csv of R: row.names = FALSE"
+# The headers of an index column that pandas or R wrote by accident.
+_INDEX_HEADERS = ("", "Unnamed: 0")
+_ENCODE_CATEGORIES = "encode categories as numbers (pandas: get_dummies)"
+_FILL_MISSING = "drop or fill in missing values (pandas: dropna, fillna)"
 
 
-class _Table(NamedTuple):
-    """A table as text: its rows with their numbers, which count a `unit`, "line" or "row"."""
-
-    header: list[str]
-    rows: Iterator[tuple[int, Sequence[str]]]
-    unit: str
-
-
-def is_table_file(data: str) -> bool:
-    """Check whether a source is a file with named columns, by its name."""
-    return PurePath(data).suffix.lower() in (*_DELIMITERS, ".parquet")
+def is_table_file(source: str) -> bool:
+    return PurePath(source).suffix.lower() in (*_DELIMITERS, ".parquet")
 
 
 def read_table(
-    data: str, label: str, owner: str | None, columns: Sequence[str] | None = None
+    source: str, label: str, owner: str | None, columns: Sequence[str] | None = None
 ) -> Samples:
-    """Read a table with a sample in each row.
+    """Read a table with one sample per row.
 
     Args:
-        data: The path.
-        label: The column of the labels, numbers or names.
-        owner: The column that says whose sample it is. All other columns are features.
-        columns: For a prediction, the features to read. Other columns are then ignored, and the
-            labels unless every sample has one.
-
-    Raises:
-        ConfigError: The file cannot be read, has no such column, or a value is missing.
+        source: The path of the file.
+        label: The label column, which contains numbers or class names.
+        owner: The owner column. All remaining columns are features.
+        columns: The features to read for a prediction. Other columns are then ignored, and labels
+            are used only if every row has one.
     """
-    suffix = PurePath(data).suffix.lower()
-    with _parquet(data) if suffix == ".parquet" else _delimited(data, suffix) as table:
-        header = table.header
-        texts = {"label": label} if columns is None or label in header else {}
-        if owner is not None:
-            texts["owner"] = owner
-        names = _feature_names(data, header, texts) if columns is None else tuple(columns)
-        _check_columns(data, header, names)
-        features, values = _read_rows(data, table, names, texts, is_strict=columns is None)
-    if not MISSING_VALUES.isdisjoint(values.get("label", [""])):
-        return Samples.unlabelled(data, features, names)
-    owners = _numbers(values["owner"]) if "owner" in values else None
-    return Samples.checked(data, features, _numbers(values["label"]), owners=owners, columns=names)
+    names, features, texts, unit, rows = _Reader(source, label, owner, columns).read()
+    if not (finite := np.isfinite(features)).all():
+        i, j = np.argwhere(~finite)[0].tolist()
+        problem = f"{unit} {rows[i]} has {features[i, j]} in column {names[j]!r}"
+        raise data_error(source, f"{problem}; features must be finite", "not-finite")
+    if columns is not None and not MISSING_VALUES.isdisjoint(texts.get(label, [""])):
+        return Samples.unlabelled(source, features, names)
+    for name, values in texts.items():
+        if not MISSING_VALUES.isdisjoint(values):  # otherwise "NA" would become a class
+            i = next(i for i, text in enumerate(values) if text in MISSING_VALUES)
+            problem = f"{unit} {rows[i]} has no value in column {name!r}"
+            raise data_error(source, f"{problem}; {_FILL_MISSING}", "missing")
+    owners = None if owner is None else _parse_labels(texts[owner])
+    labels = _parse_labels(texts[label])
+    return Samples.checked(source, features, labels, owners=owners, columns=names)
 
 
-def read_private_table(data: str, label: str) -> Samples:
-    """Read a table in which a feature that is missing or no number makes its sample empty.
+def read_private_table(source: str, label: str) -> Samples:
+    """Read a table, and mark rows with a missing or non-numeric feature as empty.
 
-    The server names the label's column. If a text were an error in the others, it could name
-    another one, and learn whether any sample has a label such as "4b" among numbers.
-
-    Raises:
-        ConfigError: The file is no such table, or most values of a feature are no numbers.
+    The server chooses the label column. If text in the other columns caused an error, the server
+    could choose a different one and learn whether any label is non-numeric, such as "4b".
     """
-    suffix = PurePath(data).suffix.lower()
-    with _parquet(data) if suffix == ".parquet" else _delimited(data, suffix) as table:
-        names = _feature_names(data, table.header, {"label": label})
-        _check_columns(data, table.header, names)
-        column, values, labels = table.header.index(label), array("d"), []
-        for number, row in table.rows:
-            is_whole = len(row) == len(table.header) and not any("\n" in x.strip() for x in row)
-            right = f"{table.unit} {number} must have {len(table.header)} values, each of one line"
-            require(is_whole, "data", data, right)
-            values.extend(map(_number_or_nan, row))
-            labels.append(row[column].strip())
-    require(len(labels) > 0, "data", data, "must have at least one sample after the header")
-    features = np.delete(np.frombuffer(values).reshape(len(labels), -1), column, axis=1)
-    is_wrong = ~np.isfinite(features)
-    # The type of a column is public; a run on empty samples would spend the budget for nothing.
-    if texts := [names[i] for i in np.flatnonzero(is_wrong.mean(axis=0) > 0.5)]:
-        right = "must be numbers (pandas: get_dummies makes numbers of categories)"
-        raise invalid("data", data, f"most values of {listed(texts)} are texts or missing: {right}")
-    features[is_wrong] = 0
-    is_empty = is_wrong.any(axis=1) | np.isin(labels, list(MISSING_VALUES))
-    return Samples(features, np.array(labels), columns=names, is_empty=is_empty)
+    names, features, texts, _, _ = _Reader(source, label, is_lenient=True).read()
+    is_invalid, labels = ~np.isfinite(features), np.array(texts[label])
+    # The type of a column is public, and training on empty samples would waste the privacy budget.
+    if invalid := [names[i] for i in np.flatnonzero(is_invalid.mean(axis=0) > 0.5)]:
+        problem = f"most values of {listed(invalid)} are text or missing"
+        raise data_error(source, f"{problem}; {_ENCODE_CATEGORIES}", "wrong-type")
+    features[is_invalid] = 0
+    is_empty = is_invalid.any(axis=1) | np.isin(labels, list(MISSING_VALUES))
+    return Samples(features, labels, columns=names, is_empty=is_empty)
 
 
-@contextmanager
-def _delimited(data: str, suffix: str) -> Iterator[_Table]:
-    try:
-        with open(data, encoding="utf-8-sig", newline="") as file:
-            # Unless strict, a quote that is not closed makes one value of all further lines.
-            reader = csv.reader(file, delimiter=_DELIMITERS[suffix][0], strict=True)
-            header = [name.strip() for name in next(reader, [])]
-            yield _Table(header, ((reader.line_num, row) for row in reader if row), "line")
-    except csv.Error as error:
-        requirement = f"must be a {suffix} file with quotes only around whole values"
-        raise invalid("data", data, f"{requirement} (line {reader.line_num}: {error})") from error
-    except (OSError, UnicodeDecodeError) as error:
-        raise invalid("data", data, f"must be a {suffix} file in UTF-8 ({error})") from error
+class _Table(NamedTuple):
+    """The feature matrix with its column names, and the label and owner columns as text.
+
+    Error messages locate sample i as `unit` ("line" or "row") number `rows[i]`.
+    """
+
+    names: tuple[str, ...]
+    features: Array
+    texts: dict[str, list[str]]
+    unit: str
+    rows: Sequence[int]
 
 
-@contextmanager
-def _parquet(data: str) -> Iterator[_Table]:
-    """Open a .parquet file. Its values become text, to be checked as those of other files."""
-    try:
-        from pyarrow import ArrowException, parquet
-    except ImportError as error:
-        requirement = "needs pyarrow, which is not installed: pip install 'comlad[parquet]'"
-        raise invalid("data", data, requirement) from error
-    try:
-        with parquet.ParquetFile(data) as file:
-            # pandas stores the index of a shuffled or filtered table as one more column.
-            index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
-            header = [name for name in file.schema_arrow.names if name not in index]
-            rows = (
-                ["" if row[name] is None else str(row[name]) for name in header]
-                for batch in file.iter_batches(4096)
-                for row in batch.to_pylist()
-            )
-            yield _Table(header, enumerate(rows, 1), "row")
-    except (OSError, ArrowException) as error:
-        raise invalid("data", data, f"must be a .parquet file ({error})") from error
+@dataclass(frozen=True, slots=True)
+class _Reader:
+    """The arguments of `read_table`; a lenient reader turns non-numeric features into NaN."""
 
+    source: str
+    label: str
+    owner: str | None = None
+    columns: Sequence[str] | None = None
+    is_lenient: bool = False
 
-def _feature_names(data: str, header: list[str], texts: dict[str, str]) -> tuple[str, ...]:
-    """All columns but those of label and owner, which `texts` has by their key."""
-    if len(header) < 2 and (delimiter := _DELIMITERS.get(PurePath(data).suffix.lower())):
-        requirement = f"must begin with the names of its columns, separated by {delimiter[1]}"
-        raise invalid("data", data, requirement)
-    for number, name in enumerate(header, 1):
-        if name in _ROW_NAMES:  # as a feature, a row number could tell the label
-            requirement = f"column {number} has no name: must have one, or be removed"
-            raise invalid("data", data, f"{requirement} ({_WITHOUT_ROW_NAMES})")
-    for key, name in texts.items():
-        requirement = f"must be exactly one column of {data}: {listed(header)}"
-        require(header.count(name) == 1, key, name, requirement)
-    return tuple(name for name in header if name not in texts.values())
-
-
-def _check_columns(data: str, header: list[str], names: Sequence[str]) -> None:
-    counts = Counter(header)
-    if lacking := [name for name in names if not counts[name]]:
-        requirement = f"lacks {listed(lacking)}: must have the columns {listed(names)}"
-        raise invalid("data", data, requirement)
-    for name in names:
-        requirement = f"has {counts[name]} columns {name!r}: must have different names"
-        require(counts[name] == 1, "data", data, requirement)
-
-
-def _read_rows(
-    data: str, table: _Table, names: Sequence[str], texts: dict[str, str], *, is_strict: bool
-) -> tuple[Array, dict[str, list[str]]]:
-    """The features with these names, and the columns of `texts`, complete ones if `is_strict`."""
-    header, unit = table.header, table.unit
-    position = {name: column for column, name in enumerate(header)}
-    columns = [position[name] for name in names]
-    numbers, features = array("q"), array("d")
-    values: dict[str, list[str]] = {key: [] for key in texts}
-    for number, row in table.rows:
-        place = f"{unit} {number}"
-        if len(row) != len(header):
-            requirement = f"{place} has {len(row)} columns: must be {len(header)}"
-            if not numbers and len(row) == len(header) + 1:
-                requirement += " (write.table of R: row.names = FALSE)"
-            raise invalid("data", data, requirement)
+    def read(self) -> _Table:
+        suffix = PurePath(self.source).suffix.lower()
         try:
-            # float would read the range 70_80 as 7080.
-            features.extend([float(row[column].replace("_", "?")) for column in columns])
-        except ValueError:
-            features.extend([_feature(data, place, header[i], row[i]) for i in columns])
-        numbers.append(number)
-        for key, name in texts.items():
-            values[key].append(text := row[position[name]].strip())
-            if "\n" in text:  # the lines between two stray quotes would be lost
-                requirement = f"{place} ends a value of several lines in column {name!r}"
-                raise invalid("data", data, f"{requirement}: a quote before it must be closed")
-            if is_strict and text in MISSING_VALUES:  # would be a class of its own
-                found = f"{text!r}, a missing value," if text else "nothing"
-                requirement = f"{place} has {found} in column {name!r}: must have a number or name"
-                raise invalid("data", data, requirement)
-    require(len(numbers) > 0, "data", data, "must have at least one sample after the header")
-    matrix = np.frombuffer(features).reshape(len(numbers), len(names))
-    if not (finite := np.isfinite(matrix)).all():
-        i, column = np.argwhere(~finite)[0].tolist()
-        requirement = f"{unit} {numbers[i]} has {matrix[i, column]} in column {names[column]!r}"
-        raise invalid("data", data, f"{requirement}: must be a finite number")
-    return matrix, values
+            table = self._read_parquet() if suffix == ".parquet" else self._read_delimited(suffix)
+        except (OSError, UnicodeDecodeError) as error:
+            problem = f"cannot be read as a {suffix} file in UTF-8 ({error})"
+            raise data_error(self.source, problem, "unreadable") from error
+        check_data(len(table.rows) > 0, self.source, "the table has no rows", "missing")
+        for name, values in table.texts.items():
+            if "\n" in "".join(values):
+                row = next(row for row, x in zip(table.rows, values, strict=True) if "\n" in x)
+                raise self._multiline_error(f"{table.unit} {row}", name)
+        return table
+
+    def _read_delimited(self, suffix: str) -> _Table:
+        delimiter, delimiters = _DELIMITERS[suffix]
+        rows, features = array("q"), array("d")
+        with open(self.source, encoding="utf-8-sig", newline="") as file:
+            # Without `strict`, an unclosed quote turns all remaining lines into one value.
+            reader = csv.reader(file, delimiter=delimiter, strict=True)
+            try:
+                header = [name.strip() for name in next(reader, [])]
+                problem = f"the first line must have the column names, separated by {delimiters}"
+                is_header = len(header) > 1 or self.columns is not None
+                check_data(is_header, self.source, problem, "unreadable")
+                names, texts = self._select(header)
+                position = {name: i for i, name in enumerate(header)}
+                positions = [position[name] for name in names]
+                for row in filter(None, reader):
+                    place = f"line {reader.line_num}"
+                    if len(row) != len(header):
+                        problem = f"{place} has {len(row)} values for {len(header)} columns"
+                        if not rows and len(row) == len(header) + 1:
+                            problem += "; in R, call write.table with row.names = FALSE"
+                        raise data_error(self.source, problem, "unreadable")
+                    try:
+                        # float() would read the range 70_80 as 7080.
+                        features.extend([float(row[i].replace("_", "?")) for i in positions])
+                    except ValueError:
+                        features.extend([self._parse(row[i], place, header[i]) for i in positions])
+                    rows.append(reader.line_num)
+                    for name, values in texts.items():
+                        values.append(row[position[name]].strip())
+            except csv.Error as error:
+                problem = f"line {reader.line_num} is malformed ({error}); check its quotes"
+                raise data_error(self.source, problem, "unreadable") from error
+        matrix = np.frombuffer(features).reshape(len(rows), len(names))
+        return _Table(names, matrix, texts, "line", rows)
+
+    def _read_parquet(self) -> _Table:
+        """Read one column at a time; all but numeric and boolean ones are parsed as in a .csv."""
+        try:
+            from pyarrow import ArrowException, parquet, types
+        except ImportError as error:
+            problem = "Parquet files require pyarrow: pip install 'comlad[parquet]'"
+            raise data_error(self.source, problem, "not-installed") from error
+        numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
+        try:
+            with parquet.ParquetFile(self.source) as file:
+                # pandas stores the index of a shuffled or filtered table as an extra column.
+                index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
+                names, texts = self._select([x for x in file.schema_arrow.names if x not in index])
+                rows = range(1, file.metadata.num_rows + 1)
+                features = np.empty((len(rows), len(names)))
+                for j, name in enumerate(names):
+                    column = file.read([name], use_threads=False)[name]
+                    if rows and not column.null_count and any(f(column.type) for f in numeric):
+                        # Not to_numpy(), which imports pandas.
+                        values = column.cast("float64", safe=False).combine_chunks()
+                        features[:, j] = np.frombuffer(values.buffers()[1], count=len(rows))
+                    else:
+                        cells = enumerate(_as_text(column), 1)
+                        features[:, j] = [self._parse(text, f"row {i}", name) for i, text in cells]
+                texts = {name: _as_text(file.read([name])[name]) for name in texts}
+        except (OSError, ArrowException) as error:
+            problem = f"cannot be read as a .parquet file ({error})"
+            raise data_error(self.source, problem, "unreadable") from error
+        return _Table(names, features, texts, "row", rows)
+
+    def _select(self, header: list[str]) -> tuple[tuple[str, ...], dict[str, list[str]]]:
+        """Check the header; return the feature names, and an empty list for each text column."""
+        counts, texts = Counter(header), dict[str, list[str]]()
+        for number, name in enumerate(header if self.columns is None else (), 1):
+            if name in _INDEX_HEADERS:  # a row number can leak the label
+                fix = "name or remove it (pandas: index=False; R: row.names = FALSE)"
+                raise data_error(self.source, f"column {number} has no name; {fix}")
+        for key, wanted in (("label", self.label), ("owner", self.owner)):
+            if wanted is not None and wanted in counts:
+                texts[wanted] = []
+            elif wanted is not None and self.columns is None:
+                message = f"{self.source}: no column is named {wanted!r}; set {key} to one of "
+                raise ConfigError(message + listed(header), key=key, code="unknown-name")
+        names = tuple(self.columns or (name for name in header if name not in texts))
+        if missing := [name for name in names if name not in counts]:
+            problem = f"missing columns: {listed(missing)}; the model expects {listed(names)}"
+            raise data_error(self.source, problem, "missing")
+        for name in (*names, *texts):
+            check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")
+        return names, texts
+
+    def _parse(self, text: str, place: str, column: str) -> float:
+        """Parse a feature value, which is a number or a boolean."""
+        if is_number(text):
+            return float(text)
+        if (word := text.strip()).lower() in BOOLEANS:
+            return BOOLEANS[word.lower()]
+        if "\n" in word:
+            raise self._multiline_error(place, column)
+        if self.is_lenient:
+            return math.nan
+        if word in MISSING_VALUES:
+            problem = f"{place} has no value in column {column!r}; {_FILL_MISSING}"
+            raise data_error(self.source, problem, "missing")
+        problem = f"{place} has the text {text!r} in column {column!r}; {_ENCODE_CATEGORIES}"
+        raise data_error(self.source, problem, "wrong-type")
+
+    def _multiline_error(self, place: str, column: str) -> ConfigError:
+        # The rows between two stray quotes would otherwise be lost silently.
+        problem = f"{place} has a multi-line value in column {column!r}; look for an unclosed quote"
+        return data_error(self.source, problem, "unreadable")
 
 
-def _feature(data: str, place: str, column: str, text: str) -> float:
-    """A number or a truth value; raises ConfigError for any other text."""
-    if is_number(text):
-        return float(text)
-    if (value := TRUTH_VALUES.get(text.strip().lower())) is not None:
-        return value
-    is_missing = text.strip() in MISSING_VALUES
-    remedy = "dropna or fillna" if is_missing else "get_dummies makes numbers of categories"
-    requirement = f"must be a number, as in all columns but label and owner (pandas: {remedy})"
-    raise invalid("data", data, f"{place} has {text!r} in column {column!r}: {requirement}")
+def _as_text(column: Any) -> list[str]:
+    return ["" if value is None else str(value).strip() for value in column.to_pylist()]
 
 
-def _number_or_nan(text: str) -> float:
-    return float(text) if is_number(text) else TRUTH_VALUES.get(text.strip().lower(), math.nan)
-
-
-def _numbers(texts: list[str]) -> Array:
-    """The texts as numbers, so that 10 sorts after 9, unless different ones could become equal."""
-    if all(is_number(text) and abs(float(text)) < 2**53 for text in texts):
+def _parse_labels(texts: list[str]) -> Array:
+    """Convert to numbers, so that 10 sorts after 9, unless distinct values could become equal."""
+    if all(is_number(text) and abs(float(text)) < 2**53 for text in {*texts}):
         return np.array([float(text) for text in texts])
     return np.array(texts, dtype=np.str_)

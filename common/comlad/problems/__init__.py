@@ -6,7 +6,8 @@ from comlad.problems._language_model import LanguageModel
 from comlad.problems._least_squares import LeastSquares
 from comlad.problems._linear_regression import LinearRegression
 from comlad.problems._logistic_regression import LogisticRegression
-from comlad.problems._pretrained import Pretrained, Vision
+from comlad.problems._neural_network import NeuralNetwork
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import (
     ClippingObjective,
     FiniteSumObjective,
@@ -24,7 +25,8 @@ from comlad.problems._rounding import rounding_bound
 from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
-from comlad.problems._torch import NeuralNetwork, Torch
+from comlad.problems._torch import Torch
+from comlad.problems._vision import Vision
 
 __all__ = [
     "PROBLEMS",

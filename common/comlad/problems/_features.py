@@ -1,32 +1,29 @@
-"""Features of samples as float64 rows; bytes, such as pixels, stay bytes in memory."""
+"""Features as float64 rows. uint8 features, such as pixels, are converted only when accessed."""
 
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-# Rows that are converted at a time, so that no float64 copy of all exists.
+from comlad.problems._protocol import Floats
+
+# The number of rows to convert at once, which avoids a float64 copy of the whole matrix.
 _ROWS = 4096
 
 
 class Features(Protocol):
-    """The part of a float64 matrix's interface that objectives use."""
+    """The operations that objectives need from a float64 matrix."""
 
     @property
     def shape(self) -> tuple[int, ...]: ...
 
-    def __getitem__(self, rows: Any, /) -> NDArray[np.float64]: ...
+    def __getitem__(self, rows: Any, /) -> Floats: ...
 
-    def __matmul__(self, other: NDArray[np.float64], /) -> NDArray[np.float64]: ...
+    def __matmul__(self, other: Floats, /) -> Floats: ...
 
 
 def float_features(features: NDArray[np.generic], bias: bool = False) -> Features:
-    """A matrix of samples as float64; uint8 values are divided by 255 when they are used.
-
-    Args:
-        features: Shape (m, P).
-        bias: Whether a column of ones is appended.
-    """
+    """View an (m, P) matrix as float64, with uint8 divided by 255; `bias` adds a column of 1s."""
     if features.dtype == np.uint8:
         return _ByteFeatures(features, bias)
     if bias:
@@ -40,12 +37,12 @@ class _ByteFeatures:
         self._bias = int(bias)
         self.shape = (len(features), features.shape[1] + self._bias)
 
-    def __getitem__(self, rows: Any) -> NDArray[np.float64]:
+    def __getitem__(self, rows: Any) -> Floats:
         chosen = self._features[rows]
         result = np.ones((len(chosen), self.shape[1]))
         np.divide(chosen, 255, out=result[:, : chosen.shape[1]])
         return result
 
-    def __matmul__(self, other: NDArray[np.float64]) -> NDArray[np.float64]:
+    def __matmul__(self, other: Floats) -> Floats:
         starts = range(0, len(self._features), _ROWS)
         return np.concatenate([self[start : start + _ROWS] @ other for start in starts])

@@ -1,6 +1,6 @@
-"""Language models: their keys, and their texts as subsets. Nothing here imports PyTorch."""
+"""The problem kind "language-model": fine-tune a causal language model."""
 
-# A ClassVar removes an inherited field from a dataclass, and so from the keys of its table.
+# Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
 # mypy: disable-error-code="misc"
 
 from collections.abc import Sequence
@@ -10,38 +10,46 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import DEVICE_ID, error_context, is_reference, require
-from comlad.datasets import Arrays, Data, Encoding, Samples, is_on_devices, read_tokens
+from comlad.config import DEVICE_ID, is_reference, require
+from comlad.datasets import (
+    Arrays,
+    Data,
+    Encoding,
+    Samples,
+    is_on_devices,
+    read_tokens,
+    reading_test_set,
+)
+from comlad.errors import ConfigError
+from comlad.problems._neural_network import importing_extra
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective
-from comlad.problems._torch import importing_extra
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LanguageModel(Pretrained):
-    """A language model of transformers, fine-tuned to predict the next token.
+    """A transformers language model, fine-tuned on next-token prediction.
 
-    A sample is a sequence of tokens. f_k(x) is the mean loss of the labelled tokens of subset k.
-    The metric `perplexity` is e to the mean loss of held-out tokens; padding does not count.
-    fine-tuning.md has an example.
+    A sample is a token sequence, and f_k(x) is the mean loss of the labelled tokens of subset k.
+    The metric `perplexity` is the exponential of the mean held-out loss, excluding padding. See
+    fine-tuning.md for an example.
 
     Args:
-        model: A name on the Hugging Face hub; a directory; or FILE.py:FUNCTION, which returns a
-            module. That gets `input_ids`, `attention_mask` and `labels` and returns an object with
-            `loss` and `logits`; or, if it has no parameter `labels`, gets the token ids and
-            returns the logits of each next token.
-        data: A text file; an .npz file with `input_ids`, and optionally `attention_mask` and
-            `labels`; or FILE.py:FUNCTION, which returns a dictionary of these. Its sequences are
-            split at random. With {device} in place of the id, in the name of the text, .npz file or
-            function, each subset has its own. "devices": each device has data of its own, which
-            the server never gets.
-        test: The held-out text, named as in `data` (default: a part of `data`; with "devices"
-            the model is not evaluated).
-        held_out: Fraction of the sequences that is held out without `test`; with "devices", by a
-            device that reports (default: 0.2).
-        tokenizer: A name on the hub or a directory (default: `model`).
-        length: The number of tokens of the sequences into which a text is cut, and the most that
-            other sequences may have.
+        model: A model name on the Hugging Face Hub; a directory; or FILE.py:FUNCTION, which returns
+            a module. The module takes `input_ids`, `attention_mask` and `labels`, and returns an
+            object with `loss` and `logits`. If it has no `labels` parameter, it takes the token ids
+            and returns next-token logits.
+        data: A text file; an .npz file with `input_ids` and optionally `attention_mask` and
+            `labels`; or FILE.py:FUNCTION, which returns a dictionary of these arrays. Sequences are
+            split at random, unless the name contains {device}, which selects one source per subset.
+            "devices" means federated data, which never leaves the devices.
+        test: The held-out text, in any form that `data` accepts (default: a fraction of `data`;
+            with "devices", the server does not evaluate the model).
+        held_out: The fraction of sequences to hold out if there is no `test`. With "devices", each
+            reporting device holds out this fraction (default: 0.2).
+        tokenizer: A name on the Hub, or a directory (default: `model`).
+        length: The sequence length in tokens. Text is cut into sequences of this length, and
+            pre-tokenized sequences must not be longer.
     """
 
     data: str = "devices"
@@ -49,7 +57,7 @@ class LanguageModel(Pretrained):
     tokenizer: str | None = None
     length: int = 128
 
-    # With `data`, since a device would take its default; `announced` leaves the path out.
+    # `data` is sent, or devices would use its default; `announced` removes the path from it.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
     DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
     alpha: ClassVar[float] = 0.5
@@ -61,7 +69,7 @@ class LanguageModel(Pretrained):
 
     def __post_init__(self) -> None:
         require(2 <= self.length <= 2**17, "length", self.length, "must be from 2 to 2^17 tokens")
-        requirement = "must be a name on the hub or a directory"
+        requirement = "must be a name on the Hub or a directory"
         require(not is_reference(self.tokenizer), "tokenizer", self.tokenizer, requirement)
         Pretrained.__post_init__(self)
 
@@ -83,7 +91,7 @@ class LanguageModel(Pretrained):
             samples = self.read()
         if self.test is None:
             return samples
-        with error_context("test:"):
+        with reading_test_set():
             test = self.read_source(self.test)
         return replace(samples, test=(test.features, test.labels))
 
@@ -101,14 +109,16 @@ class LanguageModel(Pretrained):
         with importing_extra("models"):
             from comlad.problems._pytorch.tokens import TokenObjective
 
-            return TokenObjective(data, self)
+            return TokenObjective(data, self, self.length)
 
     def _tokenize(self, text: str) -> Sequence[int]:
         with importing_extra("models"):
             from comlad.problems._pytorch.huggingface import load_tokenizer
 
             tokenizer = load_tokenizer(self)
-        requirement = "needs the key tokenizer to read a text, or token ids as data"
-        require(tokenizer is not None, "model", self.model, requirement)
+        if tokenizer is None:
+            problem = f"the model {self.model!r} has no tokenizer"
+            message = f"{problem}; set tokenizer, or provide token ids as data"
+            raise ConfigError(message, key="tokenizer", code="missing")
         ids: Sequence[int] = tokenizer(text, verbose=False)["input_ids"]
         return ids

@@ -1,27 +1,27 @@
-"""Over-parameterised least squares, which is Polyak-Łojasiewicz but not strongly convex."""
+"""Over-parameterized least squares, which is Polyak-Łojasiewicz but not strongly convex."""
 
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.config import require
 from comlad.datasets import Data
-from comlad.errors import ConfigError
 from comlad.problems._linear_models import LinearModelObjective
+from comlad.problems._protocol import Floats, Indices
+from comlad.problems._subsets import check_synthetic, required_arrays
 from comlad.rng import Stream, run_generator
 
 
 @dataclass(frozen=True, slots=True)
 class LeastSquares:
-    """Over-parameterised least squares, a Polyak-Łojasiewicz (PŁ) problem with minimum 0.
+    """Over-parameterized least squares, a Polyak-Łojasiewicz (PŁ) problem with minimum 0.
 
-    f_k(x) = (N/m) Σ_{D_k} (<x, z_j> − y_j)² / 2 with m < Q samples in all, z_j ~ N(0, 1/Q)^Q,
+    f_k(x) = (N/m) Σ_{D_k} (<x, z_j> − y_j)² / 2 with m < Q samples in total, z_j ~ N(0, 1/Q)^Q,
     so that ‖z_j‖ is about 1, and y_j = <z_j, x_k> for j in D_k where x_k = x* + σ N(0, 1)^Q
     and x* ~ N(0, 1)^Q. The loss is G = F/N, half the mean squared residual.
 
-    With probability 1 the rows z_j are linearly independent, since Q > m. So Zx = y has
-    solutions, which minimise all f_k, and min G = 0. With µ = λ_min(ZZᵀ)/m and
+    With probability 1 the rows z_j are linearly independent, since Q > m. Hence Zx = y has
+    solutions, which minimize all f_k, and min G = 0. With µ = λ_min(ZZᵀ)/m and
     L = λ_max(ZZᵀ)/m, G is L-smooth and, since ∇G = Zᵀ(Zx − y)/m, satisfies the PŁ condition
 
         ‖∇G(x)‖² / 2 ≥ µ (G(x) − min G).
@@ -31,12 +31,11 @@ class LeastSquares:
     mL = (1 + √(m/Q))²: 0.09 and 2.9 with the defaults.
 
     Args:
-        samples: m, divided evenly over the subsets; at least one for each.
-        dimension: Q, more than m.
+        samples: m, the number of samples. They are divided evenly, at least one per subset.
+        dimension: Q, the number of parameters; must exceed m.
         heterogeneity: σ, the distance of the subsets' solutions x_k from x*.
-        shared: Whether every subset contains all m samples, so that all f_k are equal; µ and L
-            stay the same.
-        data_seed: Seed of the data (default: the run's seed).
+        shared: Give every subset all m samples, so that all f_k are equal; µ and L do not change.
+        data_seed: The seed of the data (default: the run's seed).
     """
 
     samples: int = 200
@@ -47,15 +46,12 @@ class LeastSquares:
 
     def __post_init__(self) -> None:
         require(self.samples >= 1, "samples", self.samples, "must be at least 1")
-        requirement = f"must be more than samples, {self.samples}, so that the minimum is 0"
+        requirement = f"must be greater than samples ({self.samples})"
         require(self.dimension > self.samples, "dimension", self.dimension, requirement)
-        require(self.dimension < 2**31, "dimension", self.dimension, "must be less than 2^31")
-        requirement = "must be finite and at least 0"
-        require(0 <= self.heterogeneity < np.inf, "heterogeneity", self.heterogeneity, requirement)
-        require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
+        check_synthetic(self.dimension, self.heterogeneity, self.data_seed)
 
     def load(self, subsets: int, seed: int) -> Data:
-        requirement = f"must be at least {subsets}, one for each device"
+        requirement = f"must be at least the number of devices ({subsets})"
         require(self.shared or self.samples >= subsets, "samples", self.samples, requirement)
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
         features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
@@ -71,22 +67,17 @@ class LeastSquares:
         return Data({"features": features, "targets": targets, "sizes": sizes})
 
     def objective(self, data: Data) -> "LeastSquaresObjective":
-        try:
-            features, targets, sizes = (data.train[x] for x in ("features", "targets", "sizes"))
-        except KeyError as missing:
-            raise ConfigError(f"least squares without an array {missing}") from missing
+        features, targets, sizes = required_arrays(data.train, "features", "targets", "sizes")
         return LeastSquaresObjective(features, targets, sizes, data.train.get("scales"))
 
 
 class LeastSquaresObjective(LinearModelObjective):
     """f_k(x) = s_k Σ_{D_k} (<x, z_j> − y_j)² / 2."""
 
-    def derivatives(
-        self, products: NDArray[np.float64], members: "slice | NDArray[np.intp]"
-    ) -> NDArray[np.float64]:
+    def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         products -= self.labels[members]
         return products
 
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         residuals = self.features @ model - self.labels
         return float((residuals**2).mean() / 2)

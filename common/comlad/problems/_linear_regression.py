@@ -8,12 +8,12 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import require
-from comlad.datasets import Data
+from comlad.datasets import Data, read_arrays
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import row_products
-from comlad.problems._protocol import Objective
+from comlad.problems._protocol import Floats, Indices, Objective
 from comlad.problems._sample_clipping import clipped_sum
+from comlad.problems._subsets import array_error, check_shapes, check_synthetic, required_arrays
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,11 +25,11 @@ class LinearRegression:
     F(x), the sum over the subsets.
 
     Args:
-        dimension: Q; ignored if `arrays` is given.
-        heterogeneity: σ_H, the difference between subsets.
-        data_seed: Seed of the data (default: the run's seed).
-        arrays: Path of an .npz file with `features` (N, Q) and `targets` (N,) to use instead
-            of random data.
+        dimension: Q, the number of parameters; ignored if `arrays` is set.
+        heterogeneity: σ_H, which controls how much the subsets differ.
+        data_seed: The seed of the data (default: the run's seed).
+        arrays: An .npz file with `features` (N, Q) and `targets` (N,) that replaces the random
+            data.
     """
 
     # This problem generates its data.
@@ -43,14 +43,9 @@ class LinearRegression:
     arrays: str | None = None
 
     def __post_init__(self) -> None:
-        require(self.dimension >= 1, "dimension", self.dimension, "must be at least 1")
-        require(self.dimension < 2**31, "dimension", self.dimension, "must be less than 2^31")
-        requirement = "must be finite and at least 0"
-        require(0 <= self.heterogeneity < np.inf, "heterogeneity", self.heterogeneity, requirement)
-        require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
+        check_synthetic(self.dimension, self.heterogeneity, self.data_seed)
 
     def resolve_paths(self, directory: PurePath) -> "LinearRegression":
-        """The same problem with its path resolved against `directory`."""
         return replace(self, arrays=self.arrays and str(directory / self.arrays))
 
     def load(self, subsets: int, seed: int) -> Data:
@@ -64,14 +59,8 @@ class LinearRegression:
         return Data({"features": features, "targets": targets})
 
     def objective(self, data: Data) -> "LinearRegressionObjective":
-        try:
-            features, targets = data.train["features"], data.train["targets"]
-        except KeyError as missing:
-            raise ConfigError(f"linear regression without an array {missing}") from missing
-        if features.ndim != 2 or targets.shape != features.shape[:1] or not features.size:
-            raise ConfigError(
-                f"features {features.shape} and targets {targets.shape}: must be (N, Q) and (N,)"
-            )
+        features, targets = required_arrays(data.train, "features", "targets")
+        check_shapes(features.shape, targets)
         rows, values = features.astype(np.float64), targets.astype(np.float64)
         if (sizes := data.train.get("sizes")) is None:
             return LinearRegressionObjective(rows, values)
@@ -80,20 +69,12 @@ class LinearRegression:
 
 
 class LinearRegressionObjective(Objective):
-    """f_k(x) = (<x, features_k> − targets_k)² / 2, one row for each subset.
+    """f_k(x) = (<x, features_k> − targets_k)² / 2, with one row per subset.
 
-    Args:
-        features: Shape (N, Q).
-        targets: Shape (N,).
-        sizes: 0 for subsets that this process lacks, whose row is 0; None: it has all.
+    `sizes` is 0 for the subsets that this process lacks, whose rows are 0; None means it has all.
     """
 
-    def __init__(
-        self,
-        features: NDArray[np.float64],
-        targets: NDArray[np.float64],
-        sizes: NDArray[np.intp] | None = None,
-    ) -> None:
+    def __init__(self, features: Floats, targets: Floats, sizes: Indices | None = None) -> None:
         self.features = np.ascontiguousarray(features)
         self.targets = targets
         self.sizes = np.ones(len(targets), np.intp) if sizes is None else sizes
@@ -102,17 +83,13 @@ class LinearRegressionObjective(Objective):
     def dimension(self) -> int:
         return int(self.features.shape[1])
 
-    def gradients(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp]
-    ) -> NDArray[np.float64]:
+    def gradients(self, model: Floats, subsets: Indices) -> Floats:
         rows = self.features.take(subsets, axis=0)
         rows *= (row_products(rows, model) - self.targets.take(subsets))[:, None]
         return rows
 
-    def gradients_at(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp], coordinates: NDArray[np.intp]
-    ) -> NDArray[np.float64]:
-        # One row after the other, which stays in the cache and is not copied.
+    def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices) -> Floats:
+        # One row at a time, so that it stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):
             row = self.features[subset]
@@ -121,20 +98,15 @@ class LinearRegressionObjective(Objective):
         return result
 
     @property
-    def scales(self) -> NDArray[np.float64]:
+    def scales(self) -> Floats:
         return np.ones(len(self.targets))
 
     def sampled_gradients(
-        self,
-        model: NDArray[np.float64],
-        subsets: NDArray[np.intp],
-        samples: Sequence[NDArray[np.intp]],
-    ) -> NDArray[np.float64]:
+        self, model: Floats, subsets: Indices, samples: Sequence[Indices]
+    ) -> Floats:
         return self.gradients(model, subsets)  # a subset has only one sample
 
-    def clipped_gradients(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp], clips: NDArray[np.float64]
-    ) -> NDArray[np.float64]:
+    def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
         rows, own = self.gradients(model, subsets), clips[np.cumsum(self.sizes)[subsets] - 1]
         for row, clip in zip(rows, own[:, None], strict=True):
             row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
@@ -143,38 +115,30 @@ class LinearRegressionObjective(Objective):
     def with_flipped_labels(self) -> "LinearRegressionObjective":
         return LinearRegressionObjective(self.features, -self.targets, self.sizes)
 
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         residuals = row_products(self.features, model) - self.targets
         return float((residuals**2).sum() / 2)
 
 
-def _with_missing_rows(
-    rows: NDArray[np.float64], sizes: NDArray[np.generic]
-) -> NDArray[np.float64]:
-    """The rows of all N subsets, with zeros where a subset has size 0 in place of 1."""
+def _with_missing_rows(rows: Floats, sizes: NDArray[np.generic]) -> Floats:
+    """Expand to one row per subset, with zeros for the subsets of size 0."""
     present = sizes == 1
     if sizes.ndim != 1 or present.sum() != len(rows) or (sizes[~present] != 0).any():
-        raise ConfigError(f"sizes {sizes}: must be 0 or 1 for each subset, {len(rows)} times 1")
-    everything = np.zeros((len(sizes), *rows.shape[1:]))  # takes memory only where written
+        raise array_error("sizes", f"must contain {len(rows)} ones, and otherwise only zeros")
+    everything = np.zeros((len(sizes), *rows.shape[1:]))  # untouched pages use no memory
     everything[present] = rows
     return everything
 
 
-def _read_arrays(path: str, subsets: int) -> dict[str, NDArray[np.float64]]:
+def _read_arrays(path: str, subsets: int) -> dict[str, Floats]:
     try:
-        with open(path, "rb") as opened, np.load(opened, allow_pickle=False) as file:
-            arrays = {name: file[name] for name in ("features", "targets")}
-    except Exception as error:  # zipfile, zlib and numpy raise many types
-        raise ConfigError(
-            f"arrays = {path!r}: must be an .npz file with features and targets ({error})"
-        ) from error
-    for name, array in arrays.items():
-        if array.dtype.kind not in "iuf" or not np.isfinite(array).all():
-            raise ConfigError(f"arrays = {path!r}: {name} must hold finite numbers")
-        require(
-            array.shape[:1] == (subsets,),
-            "arrays",
-            path,
-            f"{name} has shape {array.shape}: must have a row for each of {subsets} devices",
-        )
+        arrays = read_arrays(path, ("features", "targets"))[1]
+    except ConfigError as error:
+        raise ConfigError(str(error), key="arrays", code=error.code) from error
+    for name in ("features", "targets"):
+        array = arrays.get(name, np.empty(0))
+        is_finite = array.dtype.kind in "iuf" and np.isfinite(array).all()
+        if not is_finite or array.shape[:1] != (subsets,):
+            expected = f"finite numbers, with one row for each of the {subsets} devices"
+            raise ConfigError(f"{path}: the array {name} must contain {expected}", key="arrays")
     return {name: array.astype(np.float64) for name, array in arrays.items()}

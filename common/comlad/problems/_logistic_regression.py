@@ -1,54 +1,53 @@
 """Binary logistic regression with a convex or a non-convex regularizer."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.datasets import (
-    ASKS_FOR_REGRESSION,
+    REGRESSION_HINT,
     Arrays,
     Data,
     SampleData,
     Samples,
     are_many_numbers,
+    data_error,
     listed,
 )
-from comlad.errors import ConfigError
 from comlad.problems._features import float_features
-from comlad.problems._linear_models import LinearModelObjective, class_weights
-from comlad.problems._scores import scores
+from comlad.problems._linear_models import RegularizedObjective
+from comlad.problems._protocol import Floats, Indices
+from comlad.problems._subsets import array_error, class_weights
 
 Regularizer = Literal["l2", "non-convex"]
 
 
 @dataclass(frozen=True, slots=True)
 class LogisticRegression(SampleData):
-    """Binary logistic regression on samples of two classes.
+    """Binary logistic regression.
 
-    With labels y of −1 and 1 and m_k samples in subset k, unless `weights` scales the sum,
+    With labels y of −1 and 1, m_k samples in subset k, and the default `weights`,
 
         f_k(x) = (1/m_k) Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x).
 
-    The reported loss is the mean loss of all training samples plus λ r(x).
-    The regularizer r is ‖x‖²/2 or, as in Rammal et
-    al. (AISTATS 2024) and Fatkhullin et al. (NeurIPS 2023), the non-convex
-    Σ_q x_q² / (1 + x_q²). With samples of norm 1 and no bias, F/N is smooth with constant
-    1/4 + λ or 1/4 + 2λ; with a bias, with 1/2 in place of 1/4.
+    The reported loss is the mean loss of all training samples plus λ r(x). The regularizer r is
+    ‖x‖²/2, or the non-convex Σ_q x_q² / (1 + x_q²) of Rammal et al. (AISTATS 2024) and Fatkhullin
+    et al. (NeurIPS 2023). For samples of norm 1 without a bias, the smoothness constant of F/N is
+    1/4 + λ or 1/4 + 2λ respectively; with a bias, 1/4 becomes 1/2.
 
-    The larger label becomes 1, the smaller −1: of "breast-cancer", benign tumours are 1. Of
-    "digits", odd ones are 1 and even ones −1, and the pixels are standardized by default.
+    The larger label becomes 1 and the smaller −1, so benign tumours are 1 in "breast-cancer". In
+    "digits", odd digits are 1, even digits are −1, and pixels are standardized by default.
 
     Args:
         regularizer: r, "l2" or "non-convex".
-        regularization: λ (default: the value of Byz-DM21's released code for a9a).
-        unit_rows: Whether every sample is divided by its Euclidean norm, unless that is 0, as
-            in Byz-DM21's released code.
-        bias: Whether a feature that is always 1 is appended afterwards. It is regularized like
-            the others. Byz-DM21's released code has none.
+        regularization: λ (default: the value that Byz-DM21's released code uses for a9a).
+        unit_rows: Normalize each nonzero sample to Euclidean norm 1, as Byz-DM21's released code
+            does.
+        bias: Append a constant feature of 1 after normalization. It is regularized like the other
+            features. Byz-DM21's released code has no bias.
     """
 
     SERVER_ONLY: ClassVar[tuple[str, ...]] = (*SampleData.SERVER_ONLY, "unit_rows", "bias")
@@ -62,13 +61,10 @@ class LogisticRegression(SampleData):
 
     def __post_init__(self) -> None:
         SampleData.__post_init__(self)
-        requirement = "must be finite and at least 0"
-        require(
-            0 <= self.regularization < np.inf, "regularization", self.regularization, requirement
-        )
-        if self.classes is not None:
-            count = self.classes if isinstance(self.classes, int) else len(self.classes)
-            require(count == 2, "classes", self.classes, "must be two")
+        weight = self.regularization
+        require(0 <= weight < np.inf, "regularization", weight, "must be finite and at least 0")
+        if (labels := self.class_labels) is not None:
+            require(len(labels) == 2, "classes", self.classes, "must specify exactly two classes")
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         if self.data == "digits" and self.standardize is None:
@@ -85,21 +81,21 @@ class LogisticRegression(SampleData):
         classes = SampleData.classes_of(self, source, labels) or ()
         if len(classes) == 2:
             return classes
-        remedy = 'kind = "softmax-regression" takes more'
+        fix = 'use kind = "softmax-regression" for more classes'
         if len(classes) == 1:
-            remedy = "classes = [...] names both"
+            fix = "list both with classes = [...]"
         elif are_many_numbers(classes):
-            remedy = ASKS_FOR_REGRESSION
-        requirement = f"has {len(classes)} classes: must have two. They are {listed(classes)}"
-        raise invalid("data", source, f"{requirement}; {remedy}")
+            fix = REGRESSION_HINT
+        problem = f"logistic regression requires two classes, but found {len(classes)}"
+        raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
 
-    def coefficients(self, model: NDArray[np.float64], features: int) -> NDArray[np.float64]:
+    def coefficients(self, model: Floats, features: int) -> Floats:
         result = np.zeros((features + 1, 2))
         result[: len(model), 1] = model
         return result
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        """The arrays with labels −1 and 1, and with the features that the keys ask for."""
+        """Map the labels to −1 and 1, and apply `unit_rows` and `bias`."""
         features = arrays["features"].reshape(len(arrays["features"]), -1)
         if self.unit_rows or self.bias:
             features = float_features(features)[:]
@@ -111,34 +107,20 @@ class LogisticRegression(SampleData):
         return {**arrays, "features": features, "labels": 2 * arrays["labels"].astype(np.int64) - 1}
 
     def objective(self, data: Data) -> "LogisticObjective":
-        try:
-            return LogisticObjective(self, data.train, data.held_out)
-        except KeyError as missing:
-            raise ConfigError(f"logistic regression without an array {missing}") from missing
+        return LogisticObjective(self, data)
 
 
-class LogisticObjective(LinearModelObjective):
-    """f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x).
+class LogisticObjective(RegularizedObjective):
+    """f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x), for labels y of −1 and 1."""
 
-    Args:
-        problem: Provides r and λ.
-        train: As in `Data`, with `features` (m, Q) and `labels` −1 or 1.
-        held_out: `features` and `labels` of the held-out samples, or empty.
-    """
-
-    def __init__(self, problem: LogisticRegression, train: Arrays, held_out: Arrays) -> None:
-        labels = train["labels"]
-        super().__init__(train["features"], labels, train["sizes"], train.get("scales"))
-        if labels.dtype.kind != "i" or not np.isin(labels, [-1, 1]).all():
-            raise ConfigError(f"labels of {labels.dtype}: must be whole, each −1 or 1")
-        self.held_out = held_out
-        self._class_weights = class_weights(train, 2)
+    def __init__(self, problem: LogisticRegression, data: Data) -> None:
+        super().__init__(data, problem.regularization)
+        if data.train["labels"].dtype.kind != "i" or not np.isin(self.labels, [-1, 1]).all():
+            raise array_error("labels", "must contain only the integers -1 and 1")
+        self._class_weights = class_weights(data.train, 2)
         self.is_convex = problem.regularizer == "l2"
-        self.weight = problem.regularization
 
-    def derivatives(
-        self, products: NDArray[np.float64], members: "slice | NDArray[np.intp]"
-    ) -> NDArray[np.float64]:
+    def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
         labels = self.labels[members]
         products *= labels
@@ -146,24 +128,7 @@ class LogisticObjective(LinearModelObjective):
         derivatives *= -labels
         return self._weighted(derivatives, labels)
 
-    def gradients(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp]
-    ) -> NDArray[np.float64]:
-        result = super().gradients(model, subsets)
-        result += self.regularizer_gradient(model)
-        return result
-
-    def sampled_gradients(
-        self,
-        model: NDArray[np.float64],
-        subsets: NDArray[np.intp],
-        samples: Sequence[NDArray[np.intp]],
-    ) -> NDArray[np.float64]:
-        result = super().sampled_gradients(model, subsets, samples)
-        result += self.regularizer_gradient(model)
-        return result
-
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         margins = self.labels * (self.features @ model)
         if self.is_convex:
             regularizer = float(model @ model) / 2
@@ -171,30 +136,22 @@ class LogisticObjective(LinearModelObjective):
             ratios = model / np.hypot(1, model)  # x/√(1 + x²), since x² could overflow
             regularizer = float(ratios @ ratios)
         losses = self._weighted(np.logaddexp(0, -margins), self.labels)
-        return float(losses.mean()) + self.weight * regularizer
+        return float(losses.mean()) + self._weight * regularizer
 
-    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
-        metrics = {"loss": self.loss(model)}
-        if test := self.held_out:
-            metrics |= scores(self.outputs(model, test["features"]), test["labels"])
-        return metrics
-
-    def outputs(self, model: NDArray[np.float64], features: NDArray[Any]) -> NDArray[np.float64]:
-        """The logits 0 and <x, z>; the first is just below 0, so that <x, z> = 0 predicts y = 1."""
+    def outputs(self, model: Floats, features: NDArray[Any]) -> Floats:
+        """The logits 0 and <x, z>; the first is slightly negative, so that a tie predicts y = 1."""
         logits = np.full((len(features), 2), -np.finfo(np.float64).tiny)
         logits[:, 1] = float_features(features) @ model
         return logits
 
-    def _weighted(
-        self, values: NDArray[np.float64], labels: NDArray[np.float64]
-    ) -> NDArray[np.float64]:
-        """The values of samples, each times the weight of its class."""
+    def _weighted(self, values: Floats, labels: Floats) -> Floats:
+        """Multiply per-sample values by their class weights."""
         weights = self._class_weights
         return values if weights is None else values * np.where(labels > 0, weights[1], weights[0])
 
-    def regularizer_gradient(self, model: NDArray[np.float64]) -> NDArray[np.float64]:
+    def regularizer_gradient(self, model: Floats) -> Floats:
         """λx, or 2λx/(1 + x²)² without overflow."""
         if self.is_convex:
-            return self.weight * model
+            return self._weight * model
         factors = 1 / np.hypot(1, model)
-        return self.weight * (2 * (model * factors) * (factors * factors * factors))
+        return self._weight * (2 * (model * factors) * (factors * factors * factors))

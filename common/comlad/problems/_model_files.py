@@ -1,6 +1,6 @@
-"""The files of a pretrained model, in a directory or on the Hugging Face hub.
+"""Locate and verify the files of a pretrained model, in a directory or on the Hugging Face Hub.
 
-A server names the model that its devices load. So nothing here is code or a pickle: only
+The server chooses the model that its devices load, so code and pickles are never accepted: only
 configurations, vocabularies and safetensors are downloaded.
 """
 
@@ -15,8 +15,9 @@ from os.path import isdir
 from pathlib import Path, PurePath
 from typing import Any
 
-from comlad.config import invalid, is_reference, require, unreadable
+from comlad.config import is_reference, require, unreadable
 from comlad.errors import ConfigError
+from comlad.problems._neural_network import setting_error
 
 TOKENIZER_FILES = (
     "added_tokens.json",
@@ -27,7 +28,7 @@ TOKENIZER_FILES = (
     "tokenizer*.json",
     "vocab.json",
     "vocab.txt",
-    "*.model",  # of SentencePiece
+    "*.model",  # SentencePiece
 )
 _INDEX = "model.safetensors.index.json"
 MODEL_FILES = (
@@ -38,65 +39,69 @@ MODEL_FILES = (
     _INDEX,
 )
 
-# Keys of config.json that name kernels on the hub, which are code, or other files of weights.
-_ELSEWHERE = re.compile(
+# Keys of config.json that refer to kernels on the Hub, which are code, or to other weight files.
+_EXTERNAL_REFERENCE = re.compile(
     r'"(\w*_implementation\w*(?=": (?:\{|"[^"]*/))|transformers_weights|checkpoint_path)"'
 )
 
 
 def is_directory(name: str) -> bool:
-    """Check whether a model is named by a path: no name on the hub begins with a dot or slash."""
+    """Return True if the name is a path; names on the Hub never start with a dot or a slash."""
     return name.startswith((".", "/")) and not is_reference(name)
 
 
 def with_absolute_path(name: str, start: PurePath) -> str:
-    """The absolute path if the name is a directory, seen from `start`; else the name."""
+    """Resolve a directory against `start`; a name on the Hub stays unchanged."""
     return str(Path(start, name).resolve()) if is_directory(name) or isdir(start / name) else name
 
 
 def find_directory(name: str, code: Sequence[Path]) -> str:
-    """The directory with the last part of a server's path as its name, in those of --code."""
+    """Find the subdirectory of a --code directory that has the same name as the server's."""
     last = PurePath(name).name
     for directory in code:
         if last not in ("", "..") and isdir(directory / last):
             return str((directory / last).absolute())
-    raise ConfigError(f"--code: must be a directory with a copy of the server's directory {last!r}")
+    message = (
+        f"the model directory {last!r} was not found; pass --code DIR with a copy of it in DIR"
+    )
+    raise ConfigError(message, key="--code", code="missing")
 
 
 def local_directory(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
-    """The directory of a model; one of the hub is downloaded, and has the name of its commit.
-
-    Raises:
-        ConfigError: There is no such model; names the key.
-    """
+    """The local directory of a model. Hub models are downloaded to one named after their commit."""
     if not is_directory(name):
         return _downloaded(key, name, revision, patterns)
-    require(isdir(name), key, name, "must be a directory that exists")
+    require(isdir(name), key, name, "must be an existing directory", code="unreadable")
     return Path(name)
 
 
 def check_model_files(name: str, directory: Path) -> None:
-    """Raise ConfigError unless the directory has a whole model, and refers to nothing else."""
-    requirement = "is an adapter: must be a whole model; start_from continues an earlier run"
-    require(not (directory / "adapter_config.json").exists(), "model", name, requirement)
+    """Raise ConfigError unless the directory holds a complete, self-contained model."""
     weights = {path.name for path in directory.glob("model*.safetensors")}
-    requirement = "must have model.safetensors: weights in other formats can contain code"
-    require(bool(weights), "model", name, requirement)
+    if (directory / "adapter_config.json").exists():
+        problem = "is an adapter, not a complete model; to continue a run, use start_from"
+        raise setting_error("model", name, problem)
+    if not weights:
+        problem = (
+            "has no model.safetensors; other formats are refused because they can contain code"
+        )
+        raise setting_error("model", name, problem, "missing")
     try:
         config = json.dumps(json.loads((directory / "config.json").read_bytes()))
         if (directory / _INDEX).exists():
             shards = {*json.loads((directory / _INDEX).read_bytes())["weight_map"].values()}
-            require(shards <= weights, "model", name, f"must have all files of {_INDEX}")
+            if not shards <= weights:
+                raise setting_error("model", name, f"lacks files that {_INDEX} lists", "missing")
     except (OSError, ValueError, KeyError) as error:
-        requirement = f"must have the files that save_pretrained writes ({error})"
-        raise invalid("model", name, requirement) from error
-    if found := _ELSEWHERE.search(config):
-        requirement = f"has {found[1]} in config.json: must be loaded by FILE.py:FUNCTION"
-        raise invalid("model", name, requirement)
+        problem = f"is not in the format of save_pretrained ({error})"
+        raise setting_error("model", name, problem, "unreadable") from error
+    if found := _EXTERNAL_REFERENCE.search(config):
+        problem = f"sets {found[1]} in config.json; if you trust it, load it with FILE.py:FUNCTION"
+        raise setting_error("model", name, problem)
 
 
 def files_digest(sources: Iterable[tuple[Path, Sequence[str]]]) -> str:
-    """The SHA-256 of the names and contents of files, given as directories with patterns."""
+    """The SHA-256 of the names and contents of the files that match each directory's patterns."""
     digest = sha256()
     for directory, patterns in sources:
         for path in sorted({path for pattern in patterns for path in directory.glob(pattern)}):
@@ -117,25 +122,20 @@ def _contents_digest(path: Path, *_version: int) -> bytes:
 
 @lru_cache(16)
 def _downloaded(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.utils import (
-        are_progress_bars_disabled,
-        disable_progress_bars,
-        enable_progress_bars,
-    )
+    from huggingface_hub import snapshot_download, utils
 
     files = {"revision": revision, "allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
     download: Callable[..., Any] = partial(snapshot_download, name, **files)
-    had_bars = not are_progress_bars_disabled()
-    with suppress(OSError, ValueError):  # only a terminal gets bars, and only for missing files
+    had_bars = not utils.are_progress_bars_disabled()
+    with suppress(OSError, ValueError):  # show progress only on a terminal, for real downloads
         if not sys.stderr.isatty() or download(local_files_only=True):
-            disable_progress_bars()
+            utils.disable_progress_bars()
     try:
         return Path(download())
-    except Exception as error:  # of the hub, its HTTP client or the disk
+    except Exception as error:  # from the Hub, its HTTP client or the disk
         reason = str(error).strip().partition("\n")[0]
-        requirement = f"must be a directory, or a name on the Hugging Face hub ({reason})"
-        raise invalid(key, name, requirement) from error
+        problem = f"is not a directory, and downloading it from Hugging Face failed ({reason})"
+        raise setting_error(key, name, problem, "unreadable") from error
     finally:
         if had_bars:
-            enable_progress_bars()
+            utils.enable_progress_bars()

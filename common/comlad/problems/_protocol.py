@@ -10,21 +10,22 @@ from numpy.typing import NDArray
 
 from comlad.datasets import Arrays, Data
 
-# A vector or matrix of the objective's type: float64, or float32 for a neural network.
+# A vector or matrix in the objective's dtype: float64, or float32 for a neural network.
 Vector = NDArray[Any]
+Floats = NDArray[np.float64]
+Indices = NDArray[np.intp]
 
 
 class Objective(Protocol):
-    """The functions f_1..f_N for given data.
+    """The functions f_1..f_N on a given dataset.
 
-    Inherit from it for the defaults: float64, x_0 = 0, and the loss as the only metric.
+    Inherit from this class to get the defaults: float64, x_0 = 0, and the loss as the only metric.
 
     Attributes:
-        dtype: The type of gradients, and of the vectors made of them up to the aggregation rule:
-            float64, or float32 for a neural network.
-        threads: How many threads can compute gradients at a time, each at another model.
-        evaluation_every: Default of [evaluation] every: rounds between two evaluations.
-        evaluation_samples: Default of [evaluation] samples: on how many the model is evaluated.
+        dtype: The dtype of gradients and of the updates derived from them.
+        threads: The number of threads that can compute gradients at once, each at its own model.
+        evaluation_every: The default of [evaluation] every.
+        evaluation_samples: The default of [evaluation] samples.
     """
 
     dtype: np.dtype[Any] = np.dtype(np.float64)
@@ -34,39 +35,36 @@ class Objective(Protocol):
 
     @property
     def dimension(self) -> int:
-        """Q, the length of the model x."""
+        """Q, the number of parameters."""
 
-    def initial(self, rng: Generator) -> NDArray[np.float64]:
-        """x_0, shape (Q,)."""
+    def initial(self, rng: Generator) -> Floats:
+        """The initial model x_0, shape (Q,)."""
         return np.zeros(self.dimension)
 
-    def gradients(self, model: Vector, subsets: NDArray[np.intp]) -> Vector:
-        """Gradients of f_k at the model for each k in `subsets`, a new array of shape (M, Q).
+    def gradients(self, model: Vector, subsets: Indices) -> Vector:
+        """The gradient of f_k for each k in `subsets`, as a new array of shape (M, Q).
 
-        The bits of a row must depend on its own subset only, not on the other subsets of the
-        call, so that processes with one device, with many devices and simulations agree.
+        Each row must be bitwise independent of the other subsets in the call, so that results do
+        not depend on how devices are distributed over processes.
         """
 
-    def loss(self, model: NDArray[np.float64]) -> float:
-        """Training loss at the model: F or F/N, as the problem defines."""
+    def loss(self, model: Floats) -> float:
+        """The training loss: F or F/N, depending on the problem."""
 
-    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
-        """Metrics of the model by name: "loss", and others such as "accuracy".
-
-        The accuracy is the fraction of held-out samples that are classified correctly.
-        """
+    def evaluate(self, model: Floats) -> Mapping[str, float]:
+        """The model's metrics by name: "loss", and optionally others such as "accuracy"."""
         return {"loss": self.loss(model)}
 
-    def named_arrays(self, model: NDArray[np.float64]) -> Arrays:
-        """The arrays of a neural network by name, for model.safetensors; else empty."""
+    def named_arrays(self, model: Floats) -> Arrays:
+        """A neural network's tensors by name, for model.safetensors; empty for other models."""
         return {}
 
     def export(self, model: Vector, directory: Path) -> bool:
-        """Write a new directory for the model's own library; False: `named_arrays` are saved."""
+        """Save the model in its library's format; return False to use `named_arrays` instead."""
         return False
 
-    def check_batches(self, batch: int | None) -> None:
-        """Raise ConfigError if a subset gives no gradient of so many samples; None: of all."""
+    def check_batches(self, batch_size: int | None) -> None:
+        """Raise ConfigError if a subset cannot train with this batch size (None: full batch)."""
         return
 
 
@@ -75,93 +73,85 @@ class PredictingObjective(Protocol):
     """An objective whose model predicts the labels of samples.
 
     Attributes:
-        held_out: `features` and `labels` of the samples on which it is evaluated, or empty.
+        held_out: The `features` and `labels` of the evaluation samples; may be empty.
     """
 
     held_out: Arrays
 
-    def outputs(self, model: NDArray[np.float64], features: NDArray[Any]) -> Vector | None:
-        """The logits of the classes, shape (m, K), or numbers (m, 1); None if it has neither.
-
-        Args:
-            features: Of m samples, encoded as those of the training data.
-        """
+    def outputs(self, model: Floats, features: NDArray[Any]) -> Vector | None:
+        """Logits (m, K) or regression outputs (m, 1) for encoded features; None if neither."""
 
 
 @runtime_checkable
 class LinearProblem(Protocol):
     """A problem whose outputs are z @ weights + bias for encoded features z."""
 
-    def coefficients(self, model: NDArray[np.float64], features: int) -> NDArray[np.float64]:
-        """The weights of P features and in the last row the bias, shape (P + 1, outputs)."""
+    def coefficients(self, model: Floats, features: int) -> Floats:
+        """The weights of P features, with the bias as the last row; shape (P + 1, outputs)."""
 
 
 class PartialObjective(Protocol):
-    """An objective that computes some coordinates of its gradients faster than all."""
+    """An objective that computes selected gradient coordinates faster than full gradients."""
 
-    def gradients_at(
-        self, model: Vector, subsets: NDArray[np.intp], coordinates: NDArray[np.intp]
-    ) -> Vector:
-        """The same bits as `gradients(model, subsets)[:, coordinates]`, a new array."""
+    def gradients_at(self, model: Vector, subsets: Indices, coordinates: Indices) -> Vector:
+        """A new array that is bitwise equal to `gradients(model, subsets)[:, coordinates]`."""
 
 
 @runtime_checkable
 class FiniteSumObjective(Protocol):
-    """An objective whose f_k are sums over samples, so that it has mini-batch gradients."""
+    """An objective whose f_k are sums over samples, and which supports minibatch gradients."""
 
     @property
-    def sizes(self) -> NDArray[np.intp]:
-        """Number of samples of each subset, shape (N,)."""
+    def sizes(self) -> Indices:
+        """The number of samples per subset, shape (N,)."""
 
     def sampled_gradients(
-        self, model: Vector, subsets: NDArray[np.intp], samples: Sequence[NDArray[np.intp]]
+        self, model: Vector, subsets: Indices, samples: Sequence[Indices]
     ) -> Vector:
-        """Mini-batch gradients of f_k, a new array of shape (P, Q).
+        """Minibatch gradients of f_k, as a new array of shape (P, Q).
 
-        Each is an unbiased estimate of the gradient if its samples are drawn uniformly. The
-        bits of a row must depend on its own subset and samples only.
+        Each is an unbiased estimate of the gradient if its samples are drawn uniformly. Each row
+        must be bitwise independent of the other rows.
 
         Args:
-            subsets: The subset k of each row, shape (P,); may contain a subset several times.
-            samples: The samples of each row, at least one, as indices into D_k.
+            subsets: The subset k of each row, shape (P,); subsets may repeat.
+            samples: The minibatch of each row, as one or more indices into D_k.
         """
 
 
 @runtime_checkable
 class ScaledObjective(Protocol):
-    """An objective that computes f_k without the samples of other subsets.
+    """An objective that can compute f_k without the samples of other subsets.
 
-    Its training data are those of `comlad.datasets.Data`, with `scales` and `classes`. Devices are
-    then sent only the subsets that they can be asked for, otherwise all data.
+    Its training data has the layout of `comlad.datasets.Data`, including `scales` and `classes`.
+    Each device then receives only the subsets that it can be assigned, instead of all data.
     """
 
     @property
-    def scales(self) -> NDArray[np.float64]:
-        """The factor of the sum over each subset in f_k, shape (N,)."""
+    def scales(self) -> Floats:
+        """The factor s_k of each subset's summed loss in f_k, shape (N,)."""
 
 
 @runtime_checkable
 class ClippingObjective(ScaledObjective, Protocol):
-    """An objective that bounds the influence of each sample, as [privacy] needs.
+    """An objective with per-sample gradient clipping, which [privacy] requires.
 
-    If f_k has a term without samples, a method `regularizer_gradient(model)` returns its gradient.
+    If f_k has a data-independent term, a method `regularizer_gradient(model)` returns its gradient.
     """
 
     @property
-    def sizes(self) -> NDArray[np.intp]:
-        """Number of samples of each subset, shape (N,)."""
+    def sizes(self) -> Indices:
+        """The number of samples per subset, shape (N,)."""
 
-    def clipped_gradients(
-        self, model: Vector, subsets: NDArray[np.intp], clips: NDArray[np.float64]
-    ) -> NDArray[np.float64]:
-        """For each subset the sum of its samples' clipped gradients, unscaled, shape (M, Q).
+    def clipped_gradients(self, model: Vector, subsets: Indices, clips: Floats) -> Floats:
+        """The unscaled sum of each subset's clipped per-sample gradients, shape (M, Q).
 
-        A sample's gradient must not depend on the values of others, and counts as 0 if it is not
-        finite. No value of a sample may raise an error, here or in making the objective. A call
-        without subsets comes before the run, and may refuse it with a ConfigError.
+        A sample's gradient must not depend on other samples, and counts as 0 if it is not finite.
+        No sample value may cause an error, either here or when the objective is constructed. Before
+        the run, this method is called without subsets and may raise ConfigError to refuse the run.
 
         Args:
-            clips: The largest length of each sample's gradient, of all subsets, shape (m,).
+            clips: The maximum gradient norm of every sample in all subsets, shape (m,).
         """
 
 
@@ -170,24 +160,17 @@ class LabelledObjective(Protocol):
     """An objective with labels that an attack can flip."""
 
     def with_flipped_labels(self) -> Objective:
-        """The objective with K−1−y in place of class y of K, or −y in place of a number y."""
+        """A copy in which class y becomes K−1−y, and a regression target y becomes −y."""
 
 
 class Problem(Protocol):
     """A configured problem: a frozen dataclass whose fields are its parameters."""
 
     def load(self, subsets: int, seed: int) -> Data:
-        """Generate or read the data and split it into N = `subsets` subsets.
+        """Generate or read the data, and split it into N = `subsets` subsets.
 
-        The same `seed`, that of the run, gives the same data.
-
-        Raises:
-            ConfigError: The data cannot be read, or not be split like this.
+        The result is deterministic given the run's `seed`. Raises ConfigError for unusable data.
         """
 
     def objective(self, data: Data) -> Objective:
-        """The objective for the data, which may come from another host.
-
-        Raises:
-            ConfigError: Arrays are missing or do not match.
-        """
+        """Build the objective; raises ConfigError if the data, possibly a peer's, is malformed."""

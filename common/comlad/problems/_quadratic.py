@@ -5,15 +5,14 @@ from dataclasses import dataclass
 
 import numpy as np
 from numpy.random import Generator, Philox, SeedSequence
-from numpy.typing import NDArray
 
 from comlad.config import require
 from comlad.datasets import Data
-from comlad.errors import ConfigError
-from comlad.problems._protocol import Objective
+from comlad.problems._protocol import Floats, Indices, Objective
+from comlad.problems._subsets import array_error, check_synthetic, required_arrays
 from comlad.rng import Stream, run_generator
 
-# Number of coordinates processed at a time: temporaries of this length fit the cache.
+# The number of coordinates to process at once, so that temporary arrays fit in the cache.
 _BLOCK = 8192
 
 
@@ -22,8 +21,8 @@ class Quadratic:
     """Synthetic quadratic with a known minimum, for models of any size.
 
     f_k(x) = ½ Σ_q a_q (x_q − c_kq)² for k = 0..N−1, with curvatures a_q that decrease
-    geometrically from 1 to 1/condition, and centres c_kq = c_q + σ √2 cos(θ_k + φ_q), where
-    θ_k = 2πk/N, c_q ~ N(0, 1) and φ_q ~ U(0, 2π). For N ≥ 3 the centres have mean c_q and
+    geometrically from 1 to 1/condition, and centers c_kq = c_q + σ √2 cos(θ_k + φ_q), where
+    θ_k = 2πk/N, c_q ~ N(0, 1) and φ_q ~ U(0, 2π). For N ≥ 3 the centers have mean c_q and
     variance σ² in every coordinate. The loss is the sum over the subsets,
 
         F(x) = N/2 · (Σ_q a_q (x_q − c_q)² + σ² Σ_q a_q),
@@ -31,10 +30,10 @@ class Quadratic:
     with its minimum at x = c. The devices receive 24 bytes and generate the data from them.
 
     Args:
-        dimension: Q.
-        heterogeneity: σ, the distance of the centres from their mean in each coordinate.
-        condition: Ratio of the largest to the smallest curvature.
-        data_seed: Seed of the data (default: the run's seed).
+        dimension: Q, the number of parameters.
+        heterogeneity: σ, the standard deviation of the centers in each coordinate.
+        condition: The condition number: the ratio of the largest to the smallest curvature.
+        data_seed: The seed of the data (default: the run's seed).
     """
 
     dimension: int = 100
@@ -43,42 +42,30 @@ class Quadratic:
     data_seed: int | None = None
 
     def __post_init__(self) -> None:
-        require(self.dimension >= 1, "dimension", self.dimension, "must be at least 1")
-        require(self.dimension < 2**31, "dimension", self.dimension, "must be less than 2^31")
-        requirement = "must be finite and at least 0"
-        require(0 <= self.heterogeneity < np.inf, "heterogeneity", self.heterogeneity, requirement)
+        check_synthetic(self.dimension, self.heterogeneity, self.data_seed)
         requirement = "must be finite and at least 1"
         require(1 <= self.condition < np.inf, "condition", self.condition, requirement)
-        require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
 
     def load(self, subsets: int, seed: int) -> Data:
-        requirement = "must be at least 3, so that the centres have the mean c"
-        require(subsets >= 3, "devices.count", subsets, requirement)
-        # A random key, not the seed, which would reveal every device's random numbers.
+        require(subsets >= 3, "devices.count", subsets, "must be at least 3 for this problem")
+        # Send a random key rather than the seed, which would reveal every device's random numbers.
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
         key = rng.integers(2**63, size=2)
         return Data({"key": key, "subsets": np.array([subsets])})
 
     def objective(self, data: Data) -> "QuadraticObjective":
-        try:
-            key, subsets = data.train["key"], data.train["subsets"]
-        except KeyError as missing:
-            raise ConfigError(f"quadratic without an array {missing}") from missing
-        are_integers = key.dtype.kind == subsets.dtype.kind == "i"
-        shapes_match = key.shape == (2,) and subsets.shape == (1,)
-        if not (are_integers and shapes_match and key.min() >= 0 and subsets[0] >= 3):
-            raise ConfigError(
-                f"key {key} and subsets {subsets}: must be two whole numbers from 0 "
-                "and one of at least 3"
-            )
+        key, subsets = required_arrays(data.train, "key", "subsets")
+        if key.dtype.kind != "i" or key.shape != (2,) or key.min() < 0:
+            raise array_error("key", "must be two non-negative integers")
+        if subsets.dtype.kind != "i" or subsets.shape != (1,) or subsets[0] < 3:
+            raise array_error("subsets", "must be one integer of at least 3")
         return QuadraticObjective(self, (int(key[0]), int(key[1])), int(subsets[0]))
 
 
 class QuadraticObjective(Objective):
     """f_k(x) = ½ Σ_q a_q (x_q − c_kq)².
 
-    Stores c, the curvatures unless all are 1, and from the first gradient on two more arrays of
-    that size.
+    Stores c, the curvatures (unless all are 1) and, after the first gradient, two offset vectors.
     """
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
@@ -92,27 +79,20 @@ class QuadraticObjective(Objective):
             self._curvatures = np.power(problem.condition, exponents, out=exponents)
         trace = problem.dimension if self._curvatures is None else float(self._curvatures.sum())
         self._least = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
-        self._offsets: tuple[NDArray[np.float64], NDArray[np.float64]] | None = None
+        self._offsets: tuple[Floats, Floats] | None = None
 
     @property
     def dimension(self) -> int:
         return len(self._mean)
 
-    def gradients(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp]
-    ) -> NDArray[np.float64]:
+    def gradients(self, model: Floats, subsets: Indices) -> Floats:
         return self.gradients_at(model, subsets, None)
 
-    def gradients_at(
-        self,
-        model: NDArray[np.float64],
-        subsets: NDArray[np.intp],
-        coordinates: NDArray[np.intp] | None,
-    ) -> NDArray[np.float64]:
-        """The gradients at these coordinates; None: at all."""
+    def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices | None) -> Floats:
+        """The gradients at these coordinates; None selects all coordinates."""
         if (known := self._offsets) is None:
             if coordinates is not None and coordinates.max(initial=0) < _BLOCK < len(model):
-                known = self._generate_offsets(_BLOCK)  # all that a server's fingerprint needs
+                known = self._generate_offsets(_BLOCK)  # enough for the server's fingerprint
             else:
                 known = self._offsets = self._generate_offsets(self.dimension)
         result = np.empty((len(subsets), len(model if coordinates is None else coordinates)))
@@ -124,24 +104,24 @@ class QuadraticObjective(Objective):
             curvatures = None if self._curvatures is None else self._curvatures[own]
             for row, angle in zip(result, angles, strict=True):
                 part = row[block]
-                # cos(θ + φ) = cos θ cos φ − sin θ sin φ saves the cosines of each subset.
+                # cos(θ + φ) = cos θ cos φ − sin θ sin φ avoids computing cosines for each subset.
                 np.subtract(distances, math.cos(angle) * cosines, out=part)
                 part += math.sin(angle) * sines
                 if curvatures is not None:
                     part *= curvatures
         return result
 
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         total, curvatures = self._least, self._curvatures
-        # In few calls: a thread that evaluates takes the GIL from the event loop for each.
+        # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
         for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
             distances = model[block] - self._mean[block]
             scaled = distances if curvatures is None else curvatures[block] * distances
             total += float(scaled @ distances)
         return self._subsets / 2 * total
 
-    def _generate_offsets(self, count: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """σ √2 cos φ_q and σ √2 sin φ_q of the first coordinates."""
+    def _generate_offsets(self, count: int) -> tuple[Floats, Floats]:
+        """σ √2 cos φ_q and σ √2 sin φ_q for the first `count` coordinates."""
         phases = self._generator(1).random(count)
         phases *= 2 * math.pi
         sines = np.sin(phases)

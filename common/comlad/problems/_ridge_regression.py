@@ -1,32 +1,28 @@
-"""Linear regression on samples, with an L2 regularizer."""
+"""Ridge regression: linear regression on samples, with an L2 penalty."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.config import require
 from comlad.datasets import Arrays, Data, SampleData
-from comlad.errors import ConfigError
 from comlad.problems._features import float_features
 from comlad.problems._least_squares import LeastSquaresObjective
-from comlad.problems._linear_models import flattened
-from comlad.problems._scores import scores
+from comlad.problems._linear_models import RegularizedObjective
+from comlad.problems._protocol import Floats
 
 
 @dataclass(frozen=True, slots=True)
 class RidgeRegression(SampleData):
-    """Linear regression with a bias, on samples whose labels are numbers.
+    """Linear regression with a bias and an optional L2 penalty.
 
-    With m_k samples z in subset k, to which a 1 is appended, and standardized labels y, unless
-    `weights` scales the sum,
+    Each sample z gets a constant feature of 1, and the labels y are standardized. With m_k samples
+    in subset k and the default `weights`,
 
         f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
 
     The reported loss is F/N. With P standardized features, gradient descent converges for every
-    learning rate below 2 / (P + λ), and for larger ones unless the features are correlated.
+    learning rate below 2 / (P + λ). Larger rates work if the features are weakly correlated.
 
     Args:
         regularization: λ; 0 gives ordinary least squares.
@@ -44,50 +40,18 @@ class RidgeRegression(SampleData):
         return True
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        return {**arrays, "features": float_features(flattened(arrays)["features"], bias=True)[:]}
+        rows = arrays["features"].reshape(len(arrays["features"]), -1)
+        return {**arrays, "features": float_features(rows, bias=True)[:]}
 
-    def coefficients(self, model: NDArray[np.float64], features: int) -> NDArray[np.float64]:
+    def coefficients(self, model: Floats, features: int) -> Floats:
         return model.reshape(features + 1, 1)
 
     def objective(self, data: Data) -> "RidgeObjective":
-        try:
-            return RidgeObjective(data, self.regularization)
-        except KeyError as missing:
-            raise ConfigError(f"ridge regression without an array {missing}") from missing
+        return RidgeObjective(data, self.regularization)
 
 
-class RidgeObjective(LeastSquaresObjective):
+class RidgeObjective(RegularizedObjective, LeastSquaresObjective):
     """f_k(x) = s_k Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2."""
 
-    def __init__(self, data: Data, weight: float) -> None:
-        train = data.train
-        super().__init__(train["features"], train["labels"], train["sizes"], train.get("scales"))
-        self.held_out, self._encoding, self._weight = data.held_out, data.encoding, weight
-
-    def gradients(
-        self, model: NDArray[np.float64], subsets: NDArray[np.intp]
-    ) -> NDArray[np.float64]:
-        return super().gradients(model, subsets) + self.regularizer_gradient(model)
-
-    def sampled_gradients(
-        self,
-        model: NDArray[np.float64],
-        subsets: NDArray[np.intp],
-        samples: Sequence[NDArray[np.intp]],
-    ) -> NDArray[np.float64]:
-        return super().sampled_gradients(model, subsets, samples) + self.regularizer_gradient(model)
-
-    def regularizer_gradient(self, model: NDArray[np.float64]) -> NDArray[np.float64]:
-        return self._weight * model
-
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         return super().loss(model) + self._weight * float(model @ model) / 2
-
-    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
-        metrics = {"loss": self.loss(model)}
-        if test := self.held_out:
-            metrics |= scores(self.outputs(model, test["features"]), test["labels"], self._encoding)
-        return metrics
-
-    def outputs(self, model: NDArray[np.float64], features: NDArray[Any]) -> NDArray[np.float64]:
-        return (float_features(features) @ model)[:, None]

@@ -1,4 +1,4 @@
-"""Metrics of a model's outputs for samples with known labels."""
+"""Evaluation metrics for classification and regression."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,22 +7,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.datasets import Encoding
+from comlad.problems._protocol import Indices
 
 
 def scores(
     outputs: NDArray[Any], labels: NDArray[Any], encoding: Encoding | None = None
 ) -> dict[str, float]:
-    """Compare outputs with classes, or with numbers.
+    """Score a model's outputs against known labels.
 
     Args:
-        outputs: Shape (m, K), largest for the predicted class; for numbers (m, 1).
+        outputs: Logits of shape (m, K), or regression outputs of shape (m, 1).
         labels: Integers 0 … K−1, or floats on the scale of the outputs; shape (m,).
-        encoding: Has the scale of labels that are numbers.
+        encoding: Provides the scale of regression targets.
 
     Returns:
-        For classes "accuracy" and "balanced_accuracy", the mean recall of the classes that occur.
-        For numbers "rmse", the root of the mean squared error in the unit of the source's labels,
-        and "r2", 1 − mean squared error / variance of the labels, unless these are constant.
+        For classes, "accuracy" and "balanced_accuracy" (the mean recall of the classes that occur).
+        For a regression, "rmse" in the original unit and, unless the labels are constant, "r2".
     """
     if labels.dtype.kind != "f":
         correct, counts = _correct_by_class(outputs, labels)
@@ -41,15 +41,13 @@ def scores(
 def recalls(
     outputs: NDArray[Any], labels: NDArray[Any], classes: Sequence[str]
 ) -> dict[str, float]:
-    """By the name of each class that occurs, the fraction of its samples classified correctly."""
+    """The recall of each class that occurs, by class name."""
     correct, counts = _correct_by_class(outputs, labels)
     return {classes[k]: float(correct[k] / counts[k]) for k in np.flatnonzero(counts).tolist()}
 
 
-def _correct_by_class(
-    outputs: NDArray[Any], labels: NDArray[Any]
-) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-    """For each class the number of samples classified correctly, and of all; shape (K,)."""
-    labels = np.maximum(labels, 0)  # logistic regression has −1 for class 0
+def _correct_by_class(outputs: NDArray[Any], labels: NDArray[Any]) -> tuple[Indices, Indices]:
+    """Count the correctly classified samples and all samples of each class; both of shape (K,)."""
+    labels = np.maximum(labels, 0)  # logistic regression encodes class 0 as −1
     counts = np.bincount(labels, minlength=outputs.shape[1])
     return np.bincount(labels[outputs.argmax(axis=1) == labels], minlength=len(counts)), counts

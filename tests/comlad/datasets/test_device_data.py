@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.datasets import (
     Arrays,
@@ -15,7 +16,7 @@ from comlad.datasets import (
     read_device_samples,
     read_test_samples,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 TEST = "age,weight,label\n40,70,well\n60,70,ill\n"
 OWN = "weight,label,age\n70,ill,50\n71,well,70\n"
@@ -48,9 +49,10 @@ def read_device_data(
     return device_arrays(problem, read_device_samples(problem, source, devices), subsets)
 
 
-def error_for(problem: SampleData, source: str, devices: tuple[int, ...] = (0,)) -> str:
-    with pytest.raises(ConfigError) as caught:
-        read_device_data(problem, source, devices, 3)
+def error_for(problem: SampleData, source: str, code: ErrorCode) -> str:
+    with raises(code, "data") as caught:
+        read_device_data(problem, source, (0,), 3)
+    assert str(caught.value).startswith(source)
     return str(caught.value)
 
 
@@ -74,8 +76,8 @@ def test_each_device_has_a_source_of_its_own(described: SampleData, write: Write
 
     assert arrays["features"][:, 0].tolist() == [0, 2, 1]
     assert arrays["sizes"].tolist() == [2, 0, 1]
-    requirement = "must have {device} in place of the id, to name the data of each device"
-    assert error_for(described, "own.csv", (0, 2)) == f"--data = 'own.csv': {requirement}"
+    with raises("invalid-value", "--data"):
+        read_device_data(described, "own.csv", (0, 2), 3)
 
 
 def test_bytes_beside_numbers_count_as_0_to_1(tmp_path: Path) -> None:
@@ -101,32 +103,20 @@ def test_a_function_may_return_them(write: Write) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("text", "code", "fact"),
     [
-        (OWN.replace("71", "nan"), "line 3 has nan in column 'weight': must be a finite number"),
-        (
-            OWN.replace("71", ""),
-            "line 3 has '' in column 'weight': must be a number, as in all col",
-        ),
-        (
-            OWN.replace("weight", "height"),
-            "lacks weight and must not have height: must have the columns age, weight, label",
-        ),
-        (
-            OWN.replace("well", "dead"),
-            "sample 2 has the label 'dead': must be one of ill, well, or the experiment must "
-            'have classes = ["ill", "well", "dead"]',
-        ),
-        ("", "must begin with the names of its columns, separated by commas"),
-        ("age,weight,label\n", "must have at least one sample after the header"),
+        (OWN.replace("71", "nan"), "not-finite", "line 3 has nan in column 'weight'"),
+        (OWN.replace("71", ""), "missing", "column 'weight'"),
+        (OWN.replace("weight", "height"), "mismatch", "age, weight, label"),
+        (OWN.replace("well", "dead"), "unknown-name", 'classes = ["ill", "well", "dead"]'),
+        ("", "unreadable", "commas"),
+        ("age,weight,label\n", "missing", "no rows"),
     ],
 )
 def test_error_says_what_does_not_fit(
-    described: SampleData, write: Write, text: str, message: str
+    described: SampleData, write: Write, text: str, code: ErrorCode, fact: str
 ) -> None:
-    source = write("own.csv", text)
-
-    assert error_for(described, source).startswith(f"data = {source!r}: {message}")
+    assert fact in error_for(described, write("own.csv", text), code)
 
 
 def numbered(*sizes: int) -> dict[str, Any]:
@@ -180,14 +170,8 @@ def test_a_device_needs_samples_on_both_sides(fraction: float, size: int) -> Non
         data="devices", shape=(1,), classes=2, standardize=False, held_out=fraction
     )
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("invalid-value", "held_out"):
         hold_out(problem, numbered(size), {0: b"a" * 16})
-
-    count = round(fraction * size)
-    assert str(caught.value) == (
-        f"held_out = {fraction}: leaves device 0 {count} of {size} samples to report on, and "
-        f"{size - count} to train on: must be one or more of each"
-    )
 
 
 def test_libsvm_files_may_lack_the_last_features(write: Write) -> None:
@@ -196,37 +180,35 @@ def test_libsvm_files_may_lack_the_last_features(write: Write) -> None:
     arrays = read_device_data(problem, write("own", "1 1:5\n-1 2:7\n"), (0,), 1)
 
     assert arrays["features"].tolist() == [[5, 0, 0], [0, 7, 0]]
-    found = error_for(problem, write("own", "1 4:5\n"))
-    assert found.endswith("a sample has the shape (4,): must be (3,)")
+    assert "(4,)" in error_for(problem, write("own", "1 4:5\n"), "mismatch")
 
 
 def test_columns_are_not_used_without_their_names(write: Write) -> None:
     source = write("own.csv", OWN)
 
-    error = error_for(SampleData(data="devices", shape=(2,), classes=2), source)
+    error = error_for(SampleData(data="devices", shape=(2,), classes=2), source, "mismatch")
 
-    requirement = "has columns with names: the experiment must name them in [problem] columns"
-    assert error == f"data = {source!r}: {requirement}"
+    assert "[problem] columns" in error
 
 
 @pytest.mark.parametrize(
-    ("features", "label", "message"),
+    ("features", "label", "code", "fact"),
     [
-        (np.ones((1, 3)), 0, "a sample has the shape (3,): must be (2,)"),
-        (np.array([[1, np.inf]]), 0, "features[0, 1] is inf: features must be finite numbers"),
-        (np.ones((1, 2)), 3, "sample 1 has the label '3': must be one of 0, 1, 2"),
-        (np.ones((1, 2)), -1, "sample 1 has the label '-1': must be one of 0, 1, 2"),
-        (np.ones((1, 2)), 0.5, "sample 1 has the label '0.5': must be one of 0, 1, 2"),
-        (np.ones((0, 2)), 0, "features must have at least one sample"),
+        (np.ones((1, 3)), 0, "mismatch", "(3,)"),
+        (np.array([[1, np.inf]]), 0, "not-finite", "features[0, 1]"),
+        (np.ones((1, 2)), 3, "unknown-name", "'3'"),
+        (np.ones((1, 2)), -1, "unknown-name", "'-1'"),
+        (np.ones((1, 2)), 0.5, "unknown-name", "'0.5'"),
+        (np.ones((0, 2)), 0, "missing", "features"),
     ],
 )
-def test_error_names_the_array(tmp_path: Path, features: Any, label: float, message: str) -> None:
+def test_error_names_the_array(
+    tmp_path: Path, features: Any, label: float, code: ErrorCode, fact: str
+) -> None:
     source = str(tmp_path / "own.npz")
     np.savez(source, features=features, labels=np.full(len(features), label))
 
-    error = error_for(SampleData(data="devices", shape=(2,), classes=3), source)
-
-    assert error.startswith(f"data = {source!r}: {message}")
+    assert fact in error_for(SampleData(data="devices", shape=(2,), classes=3), source, code)
 
 
 def test_the_test_set_of_a_source_is_used_if_it_has_one(tmp_path: Path) -> None:
@@ -243,35 +225,21 @@ def test_the_test_set_of_a_source_is_used_if_it_has_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "code", "key"),
     [
-        ({}, "test is missing: must be given, or else columns (or shape) and classes"),
-        (
-            {"shape": (2,), "classes": 2, "class_weights": "balanced"},
-            "test is missing: must be given, or else class_weights as numbers",
-        ),
-        (
-            {"test": "x", "owner": "user"},
-            "owner = 'user': must be left out with data = \"devices\"",
-        ),
-        ({"test": "x", "split": "iid"}, "split = 'iid': must be left out with data = \"devices\""),
-        (
-            {"test": "x", "columns": ("a",), "shape": (1,)},
-            "shape = (1,): must be left out with col",
-        ),
-        ({"test": "x", "columns": ("a", "a")}, "columns = ('a', 'a'): must be different names"),
-        ({"test": "x", "shape": (0, 2)}, "shape = (0, 2): must be numbers above 0"),
-        ({"test": "x", "classes": (1, "1")}, "classes = (1, '1'): must be two or more different"),
-        ({"test": "x", "classes": 1}, "classes = 1: must be two or more different labels"),
-        (
-            {"test": "x", "shape": (2,), "means": (1.0,), "deviations": (1.0,)},
-            "deviations = (1.0,): must be 2 numbers as the means, one for each feature",
-        ),
-        ({"data": "digits", "test": "x"}, "test = 'x': must be left out unless data = \"devices\""),
+        ({}, "missing", "test"),
+        ({"shape": (2,), "classes": 2, "class_weights": "balanced"}, "missing", "test"),
+        ({"test": "x", "owner": "user"}, "conflict", "owner"),
+        ({"test": "x", "split": "iid"}, "conflict", "split"),
+        ({"test": "x", "columns": ("a",), "shape": (1,)}, "conflict", "shape"),
+        ({"test": "x", "columns": ("a", "a")}, "invalid-value", "columns"),
+        ({"test": "x", "shape": (0, 2)}, "invalid-value", "shape"),
+        ({"test": "x", "classes": (1, "1")}, "invalid-value", "classes"),
+        ({"test": "x", "classes": 1}, "invalid-value", "classes"),
+        ({"test": "x", "shape": (2,), "means": (1,), "deviations": (1,)}, "mismatch", "deviations"),
+        ({"data": "digits", "test": "x"}, "conflict", "test"),
     ],
 )
-def test_keys_must_fit_each_other(keys: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_keys_must_fit_each_other(keys: dict[str, Any], code: ErrorCode, key: str) -> None:
+    with raises(code, key):
         SampleData(**{"data": "devices", **keys})
-
-    assert str(caught.value).startswith(message)

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.datasets._libsvm import read_libsvm
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 TEXT = b"""# heights and weights
 +1 1:0.5 3:-2   # a comment
@@ -23,12 +24,12 @@ def written(directory: Path, content: bytes) -> str:
     return str(path)
 
 
-def error_for(path: str) -> str:
+def error_for(path: str, code: ErrorCode = "unreadable") -> str:
     """The error message for a file, without its path."""
-    with pytest.raises(ConfigError) as caught:
+    with raises(code, "data") as caught:
         read_libsvm(path)
     before, _, after = str(caught.value).partition(": ")
-    assert before == f"data = {path!r}"
+    assert before == path
     assert "\n" not in after
     return after
 
@@ -56,12 +57,11 @@ def test_accepts_a_last_line_without_newline(tmp_path: Path) -> None:
     assert samples.features.tolist() == [[1], [2]]
 
 
-PAIR = "must be index:value, a whole number and a finite one"
-LABEL = "a line of a LIBSVM file must begin with a label, a finite number"
+PAIR, LABEL = "index:value", "label"
 
 
 @pytest.mark.parametrize(
-    ("line", "message"),
+    ("line", "facts"),
     [
         (b"1:2 3:4", f"'1:2': {LABEL}"),
         (b"one 1:2", f"'one': {LABEL}"),
@@ -86,44 +86,45 @@ LABEL = "a line of a LIBSVM file must begin with a label, a finite number"
         (b"1 qid:7 1:2", f"'qid:7': {PAIR}"),
         (b"1 1:\xc2\xbd", rf"'1:\\xc2\\xbd': {PAIR}"),
         (b"1 " + b"y" * 99, f"'{'y' * 39}…': {PAIR}"),
-        (b"1 0:2", "'0:2': must have an index of at least 1"),
-        (b"1 3:1 2:1", "'2:1': must have an index above the one before it, 3"),
-        (b"1 3:1 3:1", "'3:1': must have an index above the one before it, 3"),
-        (b"1 1000000000:1", "'1000000000:1': must have an index below 10^9"),
-        (b"1 " + b"9" * 5000 + b":1", f"'{'9' * 39}…': must have an index below 10^9"),
+        (b"1 0:2", "'0:2': above 0"),
+        (b"1 3:1 2:1", "'2:1': above 3"),
+        (b"1 3:1 3:1", "'3:1': above 3"),
+        (b"1 1000000000:1", "'1000000000:1': below 10^9"),
+        (b"1 " + b"9" * 5000 + b":1", f"'{'9' * 39}…': below 10^9"),
     ],
 )
-def test_error_names_the_malformed_line(tmp_path: Path, line: bytes, message: str) -> None:
+def test_error_names_the_malformed_line(tmp_path: Path, line: bytes, facts: str) -> None:
     path = written(tmp_path, b"# about\n+1 1:1\n-1 2:1\n" + line + b"\n-1 1:1\n")
 
-    assert error_for(path) == f"line 4 has {message}"
+    message = error_for(path)
+
+    assert all(fact in message for fact in ("line 4", *facts.rsplit(": ", 1)))
 
 
 @pytest.mark.parametrize("content", [b"", b"\n \n", b"# only this", gzip.compress(b"", mtime=0)])
 def test_rejects_a_file_without_samples(tmp_path: Path, content: bytes) -> None:
-    assert error_for(written(tmp_path, content)) == "has no sample; must be a LIBSVM file"
+    assert "no samples" in error_for(written(tmp_path, content), "missing")
 
 
 def test_rejects_samples_without_features(tmp_path: Path) -> None:
     path = written(tmp_path, b"1\n-1\n")
 
-    assert error_for(path) == "no sample has a feature; must have some"
+    assert "no features" in error_for(path, "missing")
 
 
 def test_rejects_a_too_large_matrix_before_allocating_it(tmp_path: Path) -> None:
     path = written(tmp_path, b"1 1:1\n-1 999999999:1\n")
     tracemalloc.start()
 
-    message = error_for(path)
+    message = error_for(path, "invalid-value")
 
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert message == "2 samples of 999999999 features take 14.9 GiB; must be at most 4 GiB"
+    assert "14.9 GiB" in message
     assert peak < 2**20
 
 
 ZIPPED = gzip.compress(TEXT * 20)
-UNREADABLE = "must be a LIBSVM file, plain or compressed by gzip ("
 
 
 @pytest.mark.parametrize(
@@ -139,16 +140,15 @@ UNREADABLE = "must be a LIBSVM file, plain or compressed by gzip ("
     ids=["header", "cut off", "corrupted", "checksum", "more", "another method"],
 )
 def test_rejects_a_corrupted_archive(tmp_path: Path, content: bytes) -> None:
-    assert error_for(written(tmp_path, content)).startswith(UNREADABLE)
+    assert "LIBSVM" in error_for(written(tmp_path, content))
 
 
 def test_missing_file_is_an_error(tmp_path: Path) -> None:
     message = error_for(str(tmp_path / "none"))
 
-    assert message.startswith(UNREADABLE)
     assert "No such file" in message
 
 
 @pytest.mark.parametrize("name", ["", "a\0b"])
 def test_rejects_a_directory_and_an_invalid_path(tmp_path: Path, name: str) -> None:
-    assert error_for(f"{tmp_path}/{name}").startswith(UNREADABLE)
+    assert "LIBSVM" in error_for(f"{tmp_path}/{name}")

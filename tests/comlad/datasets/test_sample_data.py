@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.datasets import SampleData
-from comlad.errors import ConfigError
 
 
 @pytest.fixture
@@ -74,22 +74,17 @@ class TestSplitByOwner:
         assert max(first) < [6] <= min(second)
 
     def test_says_how_many_owners_there_are(self, archive: str) -> None:
-        with pytest.raises(ConfigError) as caught:
+        with raises("mismatch", "owner") as caught:
             SampleData(data=archive, split="owner").load(4, 0)
 
-        expected = "the number of devices = 4: must be 5, the number of owners in the data"
-        assert str(caught.value) == expected
+        assert "5 owners" in str(caught.value)
 
     def test_needs_training_samples_of_each(self, archive: str) -> None:
-        with pytest.raises(
-            ConfigError, match=r"^split = 'owner': leaves a subset without training"
-        ):
+        with raises("conflict", "split"):
             SampleData(data=archive, split="owner", held_out=0.85).load(5, 0)
 
     def test_needs_owners(self) -> None:
-        with pytest.raises(
-            ConfigError, match=r"^split = 'owner': must be another, since the data "
-        ):
+        with raises("missing", "owner"):
             SampleData(split="owner").load(4, 0)
 
 
@@ -115,11 +110,8 @@ class TestTestSet:
         assert data.held_out["labels"].tolist() == [2, 3]  # of the classes of both sets
 
     def test_contradicts_held_out(self, tmp_path: Path) -> None:
-        with pytest.raises(ConfigError) as caught:
+        with raises("conflict", "held_out"):
             self.with_test_set(tmp_path, held_out=0.1).load(3, 0)
-
-        expected = "held_out = 0.1: must be left out, since the data has a test set of its own"
-        assert str(caught.value) == expected
 
     def with_test_set(self, directory: Path, **parameters: Any) -> SampleData:
         np.savez(
@@ -135,9 +127,7 @@ class TestTestSet:
 def test_real_labels_are_no_classes(tmp_path: Path) -> None:
     (tmp_path / "my.csv").write_text("age,label\n40,1\n50,2.5\n")
 
-    with pytest.raises(
-        ConfigError, match=r"has the label 2\.5: must be whole numbers or names; is it a regr"
-    ):
+    with raises("wrong-type", "data"):
         SampleData(data=str(tmp_path / "my.csv")).load(1, 0)
 
 

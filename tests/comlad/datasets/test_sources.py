@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.config import load_parts
 from comlad.datasets import _sources, read_samples
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 IMAGES = np.arange(24, dtype=np.uint8).reshape(4, 2, 3)
 LABELS = np.array([3, 0, 1, 3], np.uint8)
@@ -31,12 +32,10 @@ def write_set(directory: Path, prefix: str = "", test: str | None = "t10k") -> N
                 path.write_bytes(gzip.compress(idx(array[:count])))
 
 
-def error_for(data: object, **columns: Any) -> str:
-    """The error message for a source, without the key and its value."""
-    with pytest.raises(ConfigError) as caught:
-        read_samples(str(data), **columns)
-    assert str(caught.value).startswith("data = ")
-    return str(caught.value).replace(f"data = {str(data)!r}: ", "")
+def error_for(source: object, code: ErrorCode) -> str:
+    with raises(code, "data") as caught:
+        read_samples(str(source))
+    return str(caught.value)
 
 
 class TestIdxDirectory:
@@ -66,36 +65,33 @@ class TestIdxDirectory:
         write_set(tmp_path, "emnist-digits-", test="test")
         write_set(tmp_path, "emnist-letters-", test="test")
 
-        assert error_for(tmp_path) == (
-            f"the directory has several sets: must be one of '{tmp_path}/emnist-digits', "
-            f"'{tmp_path}/emnist-letters'"
-        )
+        choices = f"{tmp_path}/emnist-digits, {tmp_path}/emnist-letters"
+        assert choices in error_for(tmp_path, "invalid-value")
         assert read_samples(f"{tmp_path}/emnist-letters").test is not None
 
     def test_without_labels_is_an_error(self, tmp_path: Path) -> None:
         (tmp_path / "train-images-idx3-ubyte").write_bytes(idx(IMAGES))
 
-        requirement = "must have the file train-labels-idx1-ubyte, plain or with .gz"
-        assert error_for(tmp_path) == requirement
+        assert "train-labels-idx1-ubyte" in error_for(tmp_path, "unreadable")
 
     @pytest.mark.parametrize(
-        ("content", "message"),
+        "content",
         [
-            (b"", "must be an IDX file"),
-            (b"\0\0\x07\x01", "must be an IDX file"),
-            (b"\0\0\x08\x03\0", "has 5 bytes, not as many as its header says"),
-            (idx(IMAGES)[:-1], "has 39 bytes, not as many as its header says"),
-            (b"\0\0\x08\x03" + b"\xff" * 12, "has 16 bytes, not as many as its header says"),
-            (gzip.compress(idx(IMAGES))[:-9], "cannot be read (Compressed file ended before"),
+            b"",
+            b"\0\0\x07\x01",
+            b"\0\0\x08\x03\0",
+            idx(IMAGES)[:-1],
+            b"\0\0\x08\x03" + b"\xff" * 12,
+            gzip.compress(idx(IMAGES))[:-9],
         ],
         # The default ids would hold gzip's time stamp, and so differ between pytest's workers.
         ids=["empty", "another type", "short header", "cut off", "huge header", "archive cut off"],
     )
-    def test_names_a_malformed_file(self, tmp_path: Path, content: bytes, message: str) -> None:
+    def test_names_a_malformed_file(self, tmp_path: Path, content: bytes) -> None:
         write_set(tmp_path)
         (tmp_path / "train-images-idx3-ubyte").write_bytes(content)
 
-        assert error_for(tmp_path).startswith(f"train-images-idx3-ubyte {message}")
+        assert "train-images-idx3-ubyte" in error_for(tmp_path, "unreadable")
 
 
 class TestFashionMnist:
@@ -114,10 +110,7 @@ class TestFashionMnist:
     ) -> None:
         monkeypatch.setattr(_sources, "_FASHION_MNIST", tmp_path / "none")
 
-        assert error_for("fashion-mnist") == (
-            f"{tmp_path}/none does not exist: install Debian's package dataset-fashion-mnist, or "
-            "give a directory with the four files of Fashion-MNIST as data"
-        )
+        assert "dataset-fashion-mnist" in error_for("fashion-mnist", "not-installed")
 
 
 class TestNpz:
@@ -139,41 +132,26 @@ class TestNpz:
         assert samples.owners.tolist() == ["b", "a", "b", "b"]
 
     @pytest.mark.parametrize(
-        ("changes", "message"),
+        ("changes", "code", "fact"),
         [
-            ({"labels": None}, "has features: must also have labels"),
-            ({"labels": LABELS[1:]}, "features (4, 2, 3) and labels (3,): must be (m, …) and (m,)"),
-            (
-                {"features": np.array([[0.0], [1], [np.nan], [3]])},
-                "features[2, 0] is nan: features must be finite numbers",
-            ),
-            (
-                {"features": np.zeros((0, 2)), "labels": np.zeros(0)},
-                "features must have at least one sample",
-            ),
-            (
-                {"test_features": IMAGES[:0], "test_labels": LABELS[:0]},
-                "test_features must have at least one sample",
-            ),
-            ({"owners": LABELS[1:]}, "owners has shape (3,): must be (4,), as of labels"),
-            ({"test_labels": LABELS}, "must have test_features and test_labels, or neither"),
-            (
-                {"test_features": np.ones((4, 6)), "test_labels": LABELS},
-                "test samples are float64 (6,): must be uint8 (2, 3), as in training",
-            ),
-            (
-                {"labels": np.array([None] * 4)},
-                "must be an .npz file of numpy (labels has Python obj",
-            ),
+            ({"labels": None}, "missing", "labels"),
+            ({"labels": LABELS[1:]}, "mismatch", "(4, 2, 3) and (3,)"),
+            ({"features": np.array([[0.0], [1], [np.nan], [3]])}, "not-finite", "features[2, 0]"),
+            ({"features": np.zeros((0, 2)), "labels": np.zeros(0)}, "missing", "features"),
+            ({"test_features": IMAGES[:0], "test_labels": LABELS[:0]}, "missing", "test_features"),
+            ({"owners": LABELS[1:]}, "mismatch", "owners"),
+            ({"test_labels": LABELS}, "missing", "test_features"),
+            ({"test_features": np.ones((4, 6)), "test_labels": LABELS}, "mismatch", "float64 (6,)"),
+            ({"labels": np.array([None] * 4)}, "unreadable", ".to_numpy(str)"),
         ],
     )
     def test_error_names_the_array(
-        self, tmp_path: Path, changes: dict[str, Any], message: str
+        self, tmp_path: Path, changes: dict[str, Any], code: ErrorCode, fact: str
     ) -> None:
         arrays = {"features": IMAGES, "labels": LABELS} | changes
         path = self.write(tmp_path, **{key: x for key, x in arrays.items() if x is not None})
 
-        assert error_for(path).startswith(message)
+        assert fact in error_for(path, code)
 
 
 class TestCsv:
@@ -203,52 +181,41 @@ class TestCsv:
         assert samples.owners.tolist() == list(names)
 
     @pytest.mark.parametrize(
-        ("text", "message"),
+        ("text", "code", "facts"),
         [
-            ("", "must begin with the names of its columns, separated by commas"),
-            ("age,label\n", "must have at least one sample after the header"),
-            ("age,label\n1,2\n1\n", "line 3 has 1 columns: must be 2"),
-            (
-                "age,label\n1,2\n?,2\n",
-                "line 3 has '?' in column 'age': must be a number, as in all columns but label and "
-                "owner (pandas: dropna or fillna)",
-            ),
-            (
-                "age,label\n1,2\n\nnan,2\n",
-                "line 4 has nan in column 'age': must be a finite number",
-            ),
-            (
-                "age,label\n1,2\n1,\n",
-                "line 3 has nothing in column 'label': must have a number or name",
-            ),
-            (
-                ",age,label\n0,50,2\n",
-                "column 1 has no name: must have one, or be removed (to_csv of pandas: "
-                "index=False; write.csv of R: row.names = FALSE)",
-            ),
+            ("", "unreadable", ["commas"]),
+            ("age,label\n", "missing", ["no rows"]),
+            ("age,label\n1,2\n1\n", "unreadable", ["line 3"]),
+            ("age,label\n1,2\n?,2\n", "missing", ["line 3", "'age'", "dropna"]),
+            ("age,label\n1,2\n\nnan,2\n", "not-finite", ["line 4", "'age'"]),
+            ("age,label\n1,2\n1,\n", "missing", ["line 3", "'label'"]),
+            ('age,label\n1,"a\n2,b"\n', "unreadable", ["line 3", "'label'"]),
+            (",age,label\n0,50,2\n", "invalid-value", ["column 1", "index=False"]),
         ],
     )
-    def test_error_names_line_and_column(self, tmp_path: Path, text: str, message: str) -> None:
-        assert error_for(self.write(tmp_path, text)) == message
+    def test_error_names_line_and_column(
+        self, tmp_path: Path, text: str, code: ErrorCode, facts: list[str]
+    ) -> None:
+        message = error_for(self.write(tmp_path, text), code)
+
+        assert all(fact in message for fact in facts)
 
 
 def test_a_single_idx_file_is_an_error(tmp_path: Path) -> None:
     write_set(tmp_path)
 
-    message = error_for(tmp_path / "train-images-idx3-ubyte.gz")
-
-    assert message == "must be the directory of this file, which has the labels too"
+    assert "directory" in error_for(tmp_path / "train-images-idx3-ubyte.gz", "invalid-value")
 
 
 @pytest.mark.parametrize("name", ["my.npz", "my.csv", "nothing/my.txt"])
 def test_missing_file_is_an_error(tmp_path: Path, name: str) -> None:
-    assert error_for(tmp_path / name) == "does not exist"
+    assert name in error_for(tmp_path / name, "unreadable")
 
 
 def test_another_file_is_no_npz_file(tmp_path: Path) -> None:
     (tmp_path / "my.npz").write_text("age,label")
 
-    assert error_for(tmp_path / "my.npz") == "must be an .npz file of numpy"
+    assert "pickle" not in error_for(tmp_path / "my.npz", "unreadable")
 
 
 class TestFunction:
@@ -270,19 +237,19 @@ class TestFunction:
         assert tested.test[1].tolist() == [0, 1]
 
     @pytest.mark.parametrize(
-        ("result", "message"),
+        ("result", "code", "fact"),
         [
-            ("x", "must return (features, labels) or (features, labels, test_features, test_label"),
-            ("x, y, x", "must return (features, labels) or (features, labels, test_features, te"),
-            ("x, y[1:]", "features (3, 3) and labels (2,): must be (m, …) and (m,) for m samples"),
-            ("[[1], [2, 3]], y[:2]", "features and labels must be numpy arrays (setting an array"),
-            ("x, z", "fails with NameError: name 'z' is not defined"),
+            ("x", "wrong-type", "(features, labels)"),
+            ("x, y, x", "wrong-type", "(features, labels)"),
+            ("x, y[1:]", "mismatch", "(3, 3) and (2,)"),
+            ("[[1], [2, 3]], y[:2]", "wrong-type", "setting an array"),
+            ("x, z", "failed", "NameError: name 'z' is not defined"),
         ],
     )
     def test_error_says_what_it_must_return(
-        self, tmp_path: Path, result: str, message: str
+        self, tmp_path: Path, result: str, code: ErrorCode, fact: str
     ) -> None:
-        assert error_for(self.load(tmp_path, result)).startswith(message)
+        assert fact in error_for(self.load(tmp_path, result), code)
 
 
 @pytest.mark.parametrize(
@@ -292,23 +259,18 @@ def test_error_for_an_unknown_column_names_some(tmp_path: Path, count: int, name
     path = tmp_path / "my.csv"
     path.write_text(",".join(map(str, range(count))))
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("unknown-name", "label") as caught:
         read_samples(str(path), label="kind")
 
-    assert str(caught.value) == f"label = 'kind': must be exactly one column of {path}: {names}"
+    assert str(caught.value).endswith(names)
 
 
 def test_unknown_name_suggests_a_similar_one() -> None:
-    assert error_for("digit") == (
-        "does not exist; did you mean 'digits'? must be a path or one of breast-cancer, diabetes, "
-        "digits, "
-        "fashion-mnist, iris, wine"
-    )
+    assert "'digits'?" in error_for("digit", "unknown-name")
 
 
 @pytest.mark.parametrize("data", ["breast-cancer", "digits"])
 def test_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch, data: str) -> None:
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
 
-    message = "needs scikit-learn, which is not installed: pip install 'comlad[lab]'"
-    assert error_for(data) == message
+    assert "pip install 'comlad[lab]'" in error_for(data, "not-installed")

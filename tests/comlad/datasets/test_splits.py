@@ -5,9 +5,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.datasets import SampleData, SplitKind
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 
 @cache
@@ -108,41 +109,35 @@ class TestOtherSplits:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("key", "value", "code"),
     [
-        ({"alpha": 0.0}, "alpha = 0.0: must be a positive number"),
-        ({"alpha": float("nan")}, "alpha = nan: must be a positive number"),
-        ({"similarity": 1.5}, "similarity = 1.5: must be from 0 to 1"),
-        (
-            {"owner": "ward"},
-            "owner = 'ward': must be left out, since only .csv, .tsv and .parquet files "
-            "have columns",
-        ),
-        ({"held_out": 0.0}, "held_out = 0.0: must be between 0 and 1"),
-        ({"held_out": 1.0}, "held_out = 1.0: must be between 0 and 1"),
+        ("alpha", 0.0, "invalid-value"),
+        ("alpha", float("nan"), "invalid-value"),
+        ("similarity", 1.5, "invalid-value"),
+        ("owner", "ward", "conflict"),
+        ("held_out", 0.0, "invalid-value"),
+        ("held_out", 1.0, "invalid-value"),
     ],
 )
-def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        SampleData(**parameters)
-
-    assert str(caught.value) == message
+def test_rejects_invalid_parameters(key: str, value: Any, code: ErrorCode) -> None:
+    with raises(code, key):
+        SampleData(**{key: value})
 
 
 @pytest.mark.parametrize(
-    ("problem", "subsets", "message"),
+    ("problem", "subsets", "code", "key"),
     [
-        (SampleData(), 1439, "the number of devices = 1439: must be at most 1438"),
-        (SampleData(), 1430, "split = 'label': leaves some of 1430 subsets empty"),
-        (SampleData(split="dirichlet"), 1000, "alpha = 0.5: left a subset empty in each"),
-        (SampleData(split="dirichlet", alpha=1e-9), 10, "alpha = 1e-09: left a subset"),
-        (SampleData(split="dirichlet", alpha=1e-320), 10, "alpha = 1e-320: left a subset"),
-        (SampleData(held_out=1e-4), 10, "held_out = 0.0001: leaves no sample"),
-        (SampleData(held_out=0.9999), 10, "the number of devices = 10: must be at most 0"),
+        (SampleData(), 1439, "conflict", "data"),
+        (SampleData(), 1430, "conflict", "split"),
+        (SampleData(split="dirichlet"), 1000, "invalid-value", "alpha"),
+        (SampleData(split="dirichlet", alpha=1e-9), 10, "invalid-value", "alpha"),
+        (SampleData(split="dirichlet", alpha=1e-320), 10, "invalid-value", "alpha"),
+        (SampleData(held_out=1e-4), 10, "invalid-value", "held_out"),
+        (SampleData(held_out=0.9999), 10, "conflict", "data"),
     ],
 )
-def test_rejects_impossible_splits(problem: SampleData, subsets: int, message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_rejects_impossible_splits(
+    problem: SampleData, subsets: int, code: ErrorCode, key: str
+) -> None:
+    with raises(code, key):
         problem.load(subsets, 0)
-
-    assert str(caught.value).startswith(message)

@@ -5,10 +5,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 
 from comlad.config import load_parts
 from comlad.datasets import read_tokens
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 
 
 def read(source: object) -> tuple[Any, Any]:
@@ -39,30 +40,34 @@ def test_calls_a_function(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arrays", "message"),
+    ("arrays", "code"),
     [
-        ({"label": [[1, 2]]}, "has input_ids, label: must have input_ids, and at most"),
-        ({"labels": [1]}, r"labels is int64 \(1,\): must be whole numbers"),
-        ({"labels": [[1, -100]]}, "must have a token to predict"),
-        ({"attention_mask": [[1, 2]]}, "must be 0 or 1"),
-        ({"input_ids": [[1, -1]]}, "must not be negative"),
-        ({"input_ids": [[1, 2, 3, 4]]}, r"4 tokens: must be at most \[problem\] length, 3"),
+        ({"label": [[1, 2]]}, "unknown-name"),
+        ({"labels": [1]}, "wrong-type"),
+        ({"labels": [[1, -100]]}, "missing"),
+        ({"attention_mask": [[1, 2]]}, "invalid-value"),
+        ({"input_ids": [[1, -1]]}, "invalid-value"),
+        ({"input_ids": [[1, 2, 3, 4]]}, "mismatch"),
     ],
 )
-def test_refuses_arrays(arrays: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_refuses_arrays(arrays: dict[str, Any], code: ErrorCode, tmp_path: Path) -> None:
     arrays = {"input_ids": [[1, 2]], **arrays}
     np.savez(tmp_path / "a.npz", **arrays)
 
-    with pytest.raises(ConfigError, match=message):
+    with raises(code, "data"):
         read(tmp_path / "a.npz")
 
 
 @pytest.mark.parametrize(
-    ("name", "contents", "message"),
-    [("a.txt", b"", "is empty"), ("a.txt", b"\xff", "UTF-8"), ("a.csv", b"12", "is a table")],
+    ("name", "contents", "code"),
+    [
+        ("a.txt", b"", "missing"),
+        ("a.txt", b"\xff", "unreadable"),
+        ("a.csv", b"12", "invalid-value"),
+    ],
 )
-def test_refuses_a_file(name: str, contents: bytes, message: str, tmp_path: Path) -> None:
+def test_refuses_a_file(name: str, contents: bytes, code: ErrorCode, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(contents)
 
-    with pytest.raises(ConfigError, match=message):
+    with raises(code, "data"):
         read(tmp_path / name)

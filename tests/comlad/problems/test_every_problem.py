@@ -5,11 +5,11 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
 from comlad.datasets import select_subsets
-from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Data, FiniteSumObjective, LabelledObjective, Objective
 from comlad.wire import decode_dataset, encode_dataset
 
@@ -137,11 +137,11 @@ class TestEveryProblem:
         assert decoded.gradients(model, np.arange(N)).tobytes() == expected.tobytes()
 
     def test_rejects_missing_arrays(self, table: dict[str, Any]) -> None:
-        with pytest.raises(ConfigError, match="without an array"):
+        with raises("missing"):
             PROBLEMS.read(table).objective(Data({}))
 
     def test_rejects_a_negative_seed(self, table: dict[str, Any]) -> None:
-        with pytest.raises(ConfigError, match="data_seed = -1: must be at least 0"):
+        with raises("invalid-value", "data_seed"):
             PROBLEMS.read(table | {"data_seed": -1})
 
     def test_configuration_round_trip(self, table: dict[str, Any]) -> None:
@@ -317,7 +317,7 @@ class TestScales:
     ) -> None:
         train = {**load(table).train, "scales": scales}
 
-        with pytest.raises(ConfigError, match=r"^scales of .* must be 6 positive float64"):
+        with raises("invalid-value", "scales"):
             PROBLEMS.read(table).objective(Data(train))
 
 
@@ -325,7 +325,7 @@ class TestScales:
 def test_refuses_classes_that_do_not_fit_the_labels(classes: NDArray[Any]) -> None:
     table = {"kind": "softmax-regression"}
 
-    with pytest.raises(ConfigError, match=r"must be one number above the label 9"):
+    with raises("invalid-value", "classes"):
         PROBLEMS.read(table).objective(Data({**load(table).train, "classes": classes}))
 
 
@@ -333,7 +333,7 @@ def test_refuses_classes_that_do_not_fit_the_labels(classes: NDArray[Any]) -> No
 def test_linear_regression_has_a_row_for_each_subset_of_size_one(sizes: list[Any]) -> None:
     arrays = {"features": np.ones((3, 2)), "targets": np.ones(3), "sizes": np.array(sizes)}
 
-    with pytest.raises(ConfigError, match="must be 0 or 1 for each subset, 3 times 1"):
+    with raises("invalid-value", "sizes"):
         PROBLEMS.read({"kind": "linear-regression"}).objective(Data(arrays))
 
 

@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 from cluster import PATIENCE_S
+from expected_errors import raises
 from parity import compare_engines, run_simulated
 from samples import fresh_rng
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 from comlad.experiment import prepare, read_experiment, with_device_data
 from comlad.problems import LanguageModel
 
@@ -123,9 +124,9 @@ def test_each_device_can_have_a_function(tmp_path: Path) -> None:
 
     assert run.objective.features[:, 0].tolist() == [0] * 4 + [1] * 4 + [2] * 4
     compare_engines(run, tmp_path, 1)
-    with pytest.raises(ConfigError, match=r"unknown function of .*texts\.py 'part_3'"):
+    with raises("unknown-name"):
         prepared({"devices": {"count": 4}}, data="texts.py:part_{device}")
-    with pytest.raises(ConfigError, match="belongs in --data"):
+    with raises("invalid-value", "problem.data"):
         prepared({"problem": {"kind": "torch", "data": "texts.py:part_{device}"}})
 
 
@@ -135,9 +136,12 @@ def test_terminal_gets_bars_only_for_a_download(
 ) -> None:
     from huggingface_hub import utils
 
+    bars_disabled = []
+
     def download(name: str, local_files_only: bool = False, **_: Any) -> str:
         if local_files_only and not is_cached:
             raise FileNotFoundError(name)
+        bars_disabled.append(utils.are_progress_bars_disabled())
         return "base"
 
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
@@ -146,7 +150,8 @@ def test_terminal_gets_bars_only_for_a_download(
 
     LanguageModel(model=f"cached/{is_cached}").files()
 
-    assert utils.are_progress_bars_disabled() == is_cached
+    assert bars_disabled[-1] == is_cached
+    assert not utils.are_progress_bars_disabled()
 
 
 def test_rising_loss_brings_no_advice_to_scale_token_ids() -> None:
@@ -245,23 +250,24 @@ def test_model_inside_a_module_of_ones_own_is_saved_for_transformers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "code", "key"),
     [
-        ({"length": 129}, "length = 129: must be at most 128"),
-        ({"lora": {"rank": 0}}, "lora rank = 0: must be from 1"),
-        ({"lora": {"targets": ["c_attn", "query"]}}, r"\['query'\]: must be layers, such as c_"),
-        ({"lora": {"targets": ["lm_head"]}}, "must not have tied weights: lm_head"),
-        ({"model": "./none"}, "must be a directory that exists"),
-        ({"model": f"{FILE}:gpt"}, "needs the key tokenizer"),
-        ({"model": f"{FILE}:bert", "tokenizer": "base"}, "would learn to copy"),
-        ({"test": "large.npz"}, "the data has the token id 100: must be from 0 to 99"),
-        ({"classes": 2}, "unknown key 'classes'"),
+        ({"length": 129}, "invalid-value", "length"),
+        ({"lora": {"rank": 0}}, "invalid-value", "lora.rank"),
+        ({"lora": {"targets": ["c_attn", "query"]}}, "unknown-name", "lora.targets"),
+        ({"lora": {"targets": ["lm_head"]}}, "conflict", "lora.targets"),
+        ({"model": "./none"}, "unreadable", "model"),
+        ({"model": f"{FILE}:gpt"}, "missing", "tokenizer"),
+        ({"model": f"{FILE}:bert", "tokenizer": "base"}, "conflict", "model"),
+        ({"test": "large.npz"}, "mismatch", "model"),
+        ({"test": "none.txt"}, "unreadable", "test"),
+        ({"classes": 2}, "unknown-name", "classes"),
     ],
 )
-def test_refuses(keys: dict[str, Any], message: str) -> None:
+def test_refuses(keys: dict[str, Any], code: ErrorCode, key: str) -> None:
     np.savez("large.npz", input_ids=[[1, 100]])
 
-    with pytest.raises(ConfigError, match=message):
+    with raises(code, f"problem.{key}"):
         prepared(**keys)
 
 
@@ -269,16 +275,16 @@ def test_refuses(keys: dict[str, Any], message: str) -> None:
 def test_refuses_an_encoder_that_transformers_loads_as_a_causal_model(dtype: str) -> None:
     import tiny_models
 
-    with pytest.raises(ConfigError, match="would learn to copy"):
+    with raises("conflict", "problem.model"):
         prepared(model=tiny_models.save("bert", Path("encoder")), dtype=dtype)
 
 
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"n_layer": 2}, "lacks the weights transformer.h.1"),
-        ({"n_positions": 64}, "lacks the weights transformer.wpe"),
-        ({"attn_implementation": "some/kernel"}, "has attn_implementation in config.json"),
+        ({"n_layer": 2}, "transformer.h.1"),
+        ({"n_positions": 64}, "transformer.wpe"),
+        ({"attn_implementation": "some/kernel"}, "attn_implementation"),
         ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "custom code"),
     ],
 )
@@ -293,14 +299,14 @@ def test_refuses_random_weights_and_code(change: dict[str, Any], message: str) -
 def test_refuses_pickles() -> None:
     Path("base/model.safetensors").rename("base/pytorch_model.bin")
 
-    with pytest.raises(ConfigError, match=r"must have model\.safetensors"):
+    with raises("missing", "problem.model"):
         prepared()
 
 
 def test_does_not_replace_its_own_base() -> None:
     shutil.copytree("base", "out/fine-tuned")
 
-    with pytest.raises(ConfigError, check=lambda error: error.code == "conflict"):
+    with raises("conflict", "--out"):
         run_simulated(prepared(model="out/fine-tuned"), Path("out"))
 
 
@@ -314,7 +320,7 @@ class TestOnDevice:
         with Path("host/base", file).open("ab") as changed:
             changed.write(b" ")
 
-        with pytest.raises(ConfigError, match="same model and tokenizer on all hosts"):
+        with raises("mismatch", "sha256"):
             problem.read_source("0.txt")
 
     @pytest.mark.parametrize("path", ["{}/base", "./base", "../base", "./..", "."])
@@ -322,9 +328,9 @@ class TestOnDevice:
         Path("code").mkdir()
         problem = LanguageModel(model=path.format(Path.cwd()), sha256="0")
 
-        with pytest.raises(ConfigError, match="--code: must be a directory with a copy"):
+        with raises("missing", "--code"):
             problem.on_device([Path("code")])
 
     def test_loads_no_model_of_which_the_server_has_no_digest(self) -> None:
-        with pytest.raises(ConfigError, match="must come with its sha256"):
+        with raises("missing", "sha256"):
             LanguageModel(model="hospital/private").on_device([])

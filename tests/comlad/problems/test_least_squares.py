@@ -2,6 +2,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
@@ -134,28 +135,24 @@ def test_gradient_agrees_with_the_formula() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"samples": 0}, "samples = 0: must be at least 1"),
-        ({"samples": 400}, "dimension = 400: must be more than samples, 400, so that"),
-        ({"dimension": 200}, "dimension = 200: must be more than samples, 200, so that"),
-        ({"dimension": 2**31}, "dimension = 2147483648: must be less than 2^31"),
-        ({"heterogeneity": -0.1}, "heterogeneity = -0.1: must be finite and at least 0"),
-        ({"heterogeneity": float("nan")}, "heterogeneity = nan: must be finite and at least 0"),
-        ({"heterogeneity": float("inf")}, "heterogeneity = inf: must be finite and at least 0"),
+        ({"samples": 0}, "samples"),
+        ({"samples": 400}, "dimension"),
+        ({"dimension": 200}, "dimension"),
+        ({"dimension": 2**31}, "dimension"),
+        ({"heterogeneity": -0.1}, "heterogeneity"),
+        ({"heterogeneity": float("nan")}, "heterogeneity"),
+        ({"heterogeneity": float("inf")}, "heterogeneity"),
     ],
 )
-def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_rejects_invalid_parameters(parameters: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         LeastSquares(**parameters)
-
-    assert str(caught.value).startswith(message)
 
 
 def test_rejects_more_devices_than_samples() -> None:
-    with pytest.raises(
-        ConfigError, match=r"^samples = 30: must be at least 31, one for each device$"
-    ):
+    with raises("invalid-value", "samples"):
         PROBLEM.load(31, 0)
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
@@ -86,20 +87,18 @@ def test_gradient_agrees_with_the_paper() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"dimension": 0}, "dimension = 0: must be at least 1"),
-        ({"dimension": 2**31}, "dimension = 2147483648: must be less than 2^31"),
-        ({"heterogeneity": -0.1}, "heterogeneity = -0.1: must be finite and at least 0"),
-        ({"heterogeneity": float("nan")}, "heterogeneity = nan: must be finite and at least 0"),
-        ({"heterogeneity": float("inf")}, "heterogeneity = inf: must be finite and at least 0"),
+        ({"dimension": 0}, "dimension"),
+        ({"dimension": 2**31}, "dimension"),
+        ({"heterogeneity": -0.1}, "heterogeneity"),
+        ({"heterogeneity": float("nan")}, "heterogeneity"),
+        ({"heterogeneity": float("inf")}, "heterogeneity"),
     ],
 )
-def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_rejects_invalid_parameters(parameters: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         LinearRegression(**parameters)
-
-    assert str(caught.value).startswith(message)
 
 
 VALID: dict[str, Any] = {"features": np.ones((4, 2)), "targets": np.ones(4)}
@@ -117,18 +116,15 @@ def corrupted(archive: bytes) -> bytes:
 
 
 class TestArraysFile:
-    def error_for(self, path: Path) -> str:
+    def error_for(self, path: Path) -> tuple[str, str]:
         problem = LinearRegression(arrays=str(path))
         with pytest.raises(ConfigError) as caught:
             problem.objective(problem.load(4, 0))
         assert "\n" not in str(caught.value)
-        return str(caught.value)
+        return caught.value.code, caught.value.key
 
     def test_missing_file_is_an_error(self, tmp_path: Path) -> None:
-        message = self.error_for(tmp_path / "none.npz")
-
-        assert message.startswith(f"arrays = {str(tmp_path / 'none.npz')!r}: must be an .npz file")
-        assert "No such file" in message
+        assert self.error_for(tmp_path / "none.npz") == ("unreadable", "arrays")
 
     @pytest.mark.parametrize(
         "content",
@@ -161,32 +157,32 @@ class TestArraysFile:
         path = tmp_path / "data.npz"
         path.write_bytes(content)
 
-        assert "must be an .npz file with features and targets" in self.error_for(path)
+        assert self.error_for(path)[1] == "arrays"
 
     def test_rejects_a_directory(self, tmp_path: Path) -> None:
-        assert "must be an .npz file with features and targets" in self.error_for(tmp_path)
+        assert self.error_for(tmp_path) == ("unreadable", "arrays")
 
     @pytest.mark.parametrize(
-        ("arrays", "message"),
+        ("arrays", "expected"),
         [
-            ({"features": np.ones((5, 2))}, "features has shape (5, 2): must have a row for each"),
-            ({"targets": np.ones(3)}, "targets has shape (3,): must have a row for each of 4"),
-            ({"targets": np.float64(1)}, "targets has shape (): must have a row for each of 4"),
-            ({"targets": np.ones((4, 1))}, "must be (N, Q) and (N,)"),
-            ({"features": np.ones(4)}, "must be (N, Q) and (N,)"),
-            ({"features": np.ones((4, 0))}, "must be (N, Q) and (N,)"),
-            ({"targets": np.array([1, np.nan, 1, 1])}, "targets must hold finite numbers"),
-            ({"features": np.full((4, 2), np.inf)}, "features must hold finite numbers"),
-            ({"targets": np.array(["a"] * 4)}, "targets must hold finite numbers"),
-            ({"targets": np.ones(4, complex)}, "targets must hold finite numbers"),
+            ({"features": np.ones((5, 2))}, ("invalid-value", "arrays")),
+            ({"targets": np.ones(3)}, ("invalid-value", "arrays")),
+            ({"targets": np.float64(1)}, ("invalid-value", "arrays")),
+            ({"targets": np.ones((4, 1))}, ("mismatch", "features")),
+            ({"features": np.ones(4)}, ("mismatch", "features")),
+            ({"features": np.ones((4, 0))}, ("mismatch", "features")),
+            ({"targets": np.array([1, np.nan, 1, 1])}, ("invalid-value", "arrays")),
+            ({"features": np.full((4, 2), np.inf)}, ("invalid-value", "arrays")),
+            ({"targets": np.array(["a"] * 4)}, ("invalid-value", "arrays")),
+            ({"targets": np.ones(4, complex)}, ("invalid-value", "arrays")),
         ],
     )
     def test_rejects_arrays_that_do_not_match(
-        self, tmp_path: Path, arrays: dict[str, Any], message: str
+        self, tmp_path: Path, arrays: dict[str, Any], expected: tuple[str, str]
     ) -> None:
         np.savez(tmp_path / "data.npz", **(VALID | arrays))
 
-        assert message in self.error_for(tmp_path / "data.npz")
+        assert self.error_for(tmp_path / "data.npz") == expected
 
     def test_path_is_relative_to_the_experiment(self) -> None:
         problem = LinearRegression(arrays="data/mine.npz")

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
@@ -187,7 +188,7 @@ class TestSamples:
 
 class TestPath:
     def test_has_the_key_data(self) -> None:
-        with pytest.raises(ConfigError, match=r"path = 'a9a': must be given as data$"):
+        with raises("renamed", "path"):
             PROBLEMS.read({"kind": "logistic-regression", "path": "a9a"})
 
     def test_is_relative_to_the_experiment(self) -> None:
@@ -204,10 +205,10 @@ class TestPath:
         path = str(tmp_path / "a9a")
         Path(path).write_bytes(b"1 1:x")
 
-        with pytest.raises(ConfigError, match="line 1 has '1:x': must be index:value") as caught:
+        with raises("unreadable", "data") as caught:
             as_in_paper(data=path).load(1, 0)
 
-        assert str(caught.value).startswith(f"data = {path!r}: ")
+        assert str(caught.value).startswith(f"{path}: line 1 ")
 
 
 class TestAccuracy:
@@ -246,30 +247,28 @@ def test_flipped_labels_change_the_loss_only() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"regularization": -1.0}, "regularization = -1.0: must be finite and at least 0"),
-        ({"regularization": float("nan")}, "regularization = nan: must be finite and at least 0"),
-        ({"regularization": float("inf")}, "regularization = inf: must be finite and at least 0"),
-        ({"alpha": 0.0}, "alpha = 0.0: must be a positive number"),
-        ({"held_out": 0.0}, "held_out = 0.0: must be between 0 and 1"),
-        ({"held_out": 1.0}, "held_out = 1.0: must be between 0 and 1"),
+        ({"regularization": -1.0}, "regularization"),
+        ({"regularization": float("nan")}, "regularization"),
+        ({"regularization": float("inf")}, "regularization"),
+        ({"alpha": 0.0}, "alpha"),
+        ({"held_out": 0.0}, "held_out"),
+        ({"held_out": 1.0}, "held_out"),
     ],
 )
-def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_rejects_invalid_parameters(parameters: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         as_in_paper(**parameters)
-
-    assert str(caught.value) == message
 
 
 def test_rejects_more_devices_than_samples() -> None:
-    with pytest.raises(ConfigError, match="the number of devices = 456: must be at most 455"):
+    with raises("conflict", "data"):
         as_in_paper().load(456, 0)
 
 
 def test_refuses_more_than_two_classes() -> None:
-    with pytest.raises(ConfigError, match=r"^data = 'iris': has 3 classes: must have two. "):
+    with raises("mismatch", "data"):
         as_in_paper(data="iris").load(3, 0)
 
 

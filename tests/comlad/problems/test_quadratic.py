@@ -3,10 +3,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Quadratic
 
 ALL = np.arange(5)
@@ -109,23 +109,23 @@ def test_gradients_need_the_memory_of_three_models() -> None:
 
 @pytest.mark.parametrize("subsets", [1, 2])
 def test_rejects_fewer_than_three_subsets(subsets: int) -> None:
-    with pytest.raises(ConfigError, match=rf"devices.count = {subsets}: must be at least 3"):
+    with raises("invalid-value", "devices.count"):
         Quadratic().load(subsets, seed=1)
 
 
 @pytest.mark.parametrize(
-    ("parameters", "message"),
+    ("parameters", "key"),
     [
-        ({"dimension": 0}, "dimension = 0: must be at least 1"),
-        ({"dimension": 2**31}, "dimension = 2147483648: must be less than"),
-        ({"heterogeneity": -1.0}, "heterogeneity = -1.0: must be finite and at least 0"),
-        ({"heterogeneity": float("nan")}, "heterogeneity = nan: must be finite"),
-        ({"condition": 0.5}, "condition = 0.5: must be finite and at least 1"),
-        ({"condition": float("inf")}, "condition = inf: must be finite and at least 1"),
+        ({"dimension": 0}, "dimension"),
+        ({"dimension": 2**31}, "dimension"),
+        ({"heterogeneity": -1.0}, "heterogeneity"),
+        ({"heterogeneity": float("nan")}, "heterogeneity"),
+        ({"condition": 0.5}, "condition"),
+        ({"condition": float("inf")}, "condition"),
     ],
 )
-def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_rejects_invalid_parameters(parameters: dict[str, Any], key: str) -> None:
+    with raises("invalid-value", key):
         Quadratic(**parameters)
 
 
@@ -141,7 +141,7 @@ def test_rejects_invalid_parameters(parameters: dict[str, Any], message: str) ->
     ],
 )
 def test_rejects_invalid_data(key: list[Any], subsets: list[Any]) -> None:
-    with pytest.raises(ConfigError, match="must be two whole numbers from 0 and one of at least 3"):
+    with raises("invalid-value"):
         Quadratic().objective(Data({"key": np.array(key), "subsets": np.array(subsets)}))
 
 

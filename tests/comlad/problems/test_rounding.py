@@ -8,7 +8,7 @@ def test_grows_with_the_root_of_the_longest_sum() -> None:
     objective = problem.objective(problem.load(2, seed=0))  # 719 samples each, 650 parameters
 
     assert rounding_bound(objective) == 64 * 37 * 2**-53
-    assert rounding_bound(objective, batch=26) == 64 * 26 * 2**-53
+    assert rounding_bound(objective, batch_size=26) == 64 * 26 * 2**-53
 
 
 @pytest.mark.torch

@@ -5,13 +5,14 @@ from typing import Any, cast
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.config import load_parts
 from comlad.datasets import Data, select_subsets
 from comlad.engine._local_steps import with_local_steps
-from comlad.errors import ConfigError
+from comlad.errors import ErrorCode
 from comlad.experiment import Local
 from comlad.problems import PROBLEMS
 
@@ -221,48 +222,51 @@ class TestModule:
 
 
 @pytest.mark.parametrize(
-    ("model", "message"),
+    ("model", "code", "fact"),
     [
-        ("batch_norm", "0 is a BatchNorm2d with running statistics.*GroupNorm"),
-        ("spectral_norm", "must not change its buffer"),
-        ("two_outputs", r"outputs of shape \(2, 2\) for two samples: must be a tensor of shape"),
-        ("returns_tuple", r"outputs of type tuple for two samples: must be a tensor"),
-        ("large_images", r"must accept a batch of shape \(2, 1, 8, 8\) \(mat1 and mat2 shapes"),
-        ("nothing_to_train", "must have parameters that can be trained"),
-        ("with_argument", "must return a torch.nn.Module .*missing 1 required positional argument"),
-        ("no_module", "returned 'a network': must return a torch.nn.Module"),
-        ("conv-net", "unknown model 'conv-net': one of FILE.py:FUNCTION, cnn, mlp"),
+        ("batch_norm", "conflict", "BatchNorm2d"),
+        ("spectral_norm", "conflict", "buffer"),
+        ("two_outputs", "mismatch", "(2, 2)"),
+        ("returns_tuple", "mismatch", "tuple"),
+        ("large_images", "failed", "(2, 1, 8, 8) (mat1 and mat2 shapes"),
+        ("nothing_to_train", "missing", "trainable"),
+        ("with_argument", "failed", "missing 1 required positional argument"),
+        ("no_module", "wrong-type", "'a network'"),
+        ("conv-net", "unknown-name", "FILE.py:FUNCTION, cnn, mlp"),
     ],
 )
-def test_refuses_a_module(model: str, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses_a_module(model: str, code: ErrorCode, fact: str) -> None:
+    with raises(code, "model") as caught:
         objective(model)
+
+    assert fact in str(caught.value)
 
 
 def test_cnn_refuses_rows_of_numbers() -> None:
-    with pytest.raises(ConfigError, match=r"needs images .*, not samples of shape \(7,\)"):
+    with raises("mismatch", "model"):
         objective("cnn", features=np.zeros((30, 7), np.float32))
 
 
 @pytest.mark.parametrize(
-    ("loss", "message"),
+    ("loss", "code"),
     [
-        ("loss_of_each_sample", r"returned tensor.*: must return a scalar"),
-        ("failing_loss", r"must accept outputs of shape \(2, 3\)"),
-        ("loss_of_numbers", r"labels \[0, 2\] \(Found dtype Long but expected Float"),
-        ("mse", r"must accept outputs of shape \(2, 3\)"),
+        ("loss_of_each_sample", "wrong-type"),
+        ("failing_loss", "failed"),
+        ("loss_of_numbers", "failed"),
+        ("mse", "failed"),
     ],
 )
-def test_refuses_a_loss(loss: str, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+def test_refuses_a_loss(loss: str, code: ErrorCode) -> None:
+    with raises(code, "loss"):
         objective(loss=loss)
 
 
 @pytest.mark.parametrize(
-    ("name", "array"), [("features", np.zeros((0, 8, 8))), ("labels", np.full(30, -100))]
+    ("name", "array", "code"),
+    [("features", np.zeros((0, 8, 8)), "mismatch"), ("labels", np.full(30, -100), "invalid-value")],
 )
-def test_refuses_malformed_arrays(name: str, array: NDArray[Any]) -> None:
-    with pytest.raises(ConfigError, match=r"must (be \(m, Q\)|not be negative)"):
+def test_refuses_malformed_arrays(name: str, array: NDArray[Any], code: ErrorCode) -> None:
+    with raises(code, name):
         objective("tiny", "cross-entropy", **{name: array})
 
 
@@ -270,7 +274,7 @@ def test_mean_squared_error_refuses_names(tmp_path: Path) -> None:
     (tmp_path / "pets.csv").write_text("weight,label\n4,cat\n9,dog\n")
     table = {"kind": "torch", "data": str(tmp_path / "pets.csv"), "loss": "mse"}
 
-    with pytest.raises(ConfigError, match="has names as labels: must have numbers"):
+    with raises("wrong-type", "data"):
         PROBLEMS.read(table).load(1, 0)
 
 

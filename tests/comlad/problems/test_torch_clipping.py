@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from parity import compare_engines
 from privacy_trials import BOUND, hit_rate, neighbours, private_tables, standard_error
 from samples import fresh_rng
 
 from comlad.config import load_parts
 from comlad.datasets import Data
-from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment
 from comlad.problems import PROBLEMS
 
@@ -82,8 +82,10 @@ def test_a_chunk_that_fails_changes_no_later_dropout() -> None:
 def test_refuses_a_module_that_vmap_cannot_run() -> None:
     problem = table("branches") | {"data": "devices", "shape": [8, 8], "classes": 3}
 
-    with pytest.raises(ConfigError, match=r"single samples under torch\.func\.vmap"):
+    with raises("conflict") as caught:
         prepare(read_experiment(private_tables() | {"problem": problem}))
+
+    assert "torch.func.vmap" in str(caught.value)
 
 
 def test_the_best_test_reaches_the_bound_and_no_more() -> None:

@@ -2,12 +2,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 
 from comlad.config import load_parts
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Data
 
-HINT = r"not installed: pip install 'comlad\[torch\]'.*/whl/cpu"
+HINT = r"pip install 'comlad\[torch\]'.*/whl/cpu"
 
 
 def test_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -15,8 +16,10 @@ def test_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("labels", "objective", "network", "modules"):
         monkeypatch.delitem(sys.modules, f"comlad.problems._pytorch.{module}", raising=False)
 
-    with pytest.raises(ConfigError, match=HINT):
+    with raises("not-installed", "model") as caught:
         PROBLEMS.read({"kind": "torch"}).objective(Data({}))
+
+    caught.match(HINT)
 
 
 def test_says_so_if_the_model_is_in_a_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

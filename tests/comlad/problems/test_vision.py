@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 from cluster import PATIENCE_S
+from expected_errors import raises
 from parity import compare_engines, run_simulated
 
-from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment, with_device_data
 from comlad.prediction import load_model
 
@@ -95,7 +95,7 @@ class TestTransformers:
     def test_refuses_pixels_on_another_scale(self) -> None:
         np.savez("0.npz", features=IMAGES.astype(float), labels=CLASSES * 4)
 
-        with pytest.raises(ConfigError, match="pixels from 40 to 215: must be bytes"):
+        with raises("invalid-value", "problem.data"):
             prepared("vit")
 
 

@@ -1,8 +1,8 @@
-"""Clip the gradients of single samples in a neural network.
+"""Per-sample gradient clipping for neural networks.
 
-Any module is run on each sample alone, by `torch.func.vmap`, so that no layer can mix samples. A
-plain sequence of known layers cannot do that anyway, and takes one pass over the whole batch: in a
-linear layer the length of a sample's gradient is a product of two (Goodfellow, arXiv 1510.01799).
+In general, `torch.func.vmap` runs the module on each sample separately, so that no layer can mix
+samples. A plain sequence of known layers cannot mix them anyway and needs only one batched pass:
+a linear layer's per-sample gradient norm is a product of two norms (Goodfellow, arXiv 1510.01799).
 """
 
 import logging
@@ -15,19 +15,19 @@ from torch.func import functional_call, grad, vmap
 
 logger = logging.getLogger(__name__)
 
-# They have no parameters, and treat each sample by itself.
+# Layers without parameters that process each sample independently.
 _SAMPLE_WISE = (
     *(nn.ELU, nn.GELU, nn.LeakyReLU, nn.ReLU, nn.Sigmoid, nn.SiLU, nn.Tanh),
     *(nn.AvgPool2d, nn.MaxPool2d, nn.Dropout, nn.Identity),
 )
-# The dimensions of the input with which a layer takes the first one for the batch.
+# The number of input dimensions at which a layer treats the first one as the batch.
 _DIMENSIONS = {nn.Linear: 2, nn.Conv2d: 4}
-# Numbers of all samples' gradients that exist at a time.
+# The maximum number of per-sample gradient values in memory at once.
 _MAX_NUMBERS = 2**23
-# Added to a length in float32: more than its squares can have lost by underflow.
+# Added to a float32 norm; it exceeds anything that the squares can lose to underflow.
 _UNDERFLOW = 1e-14
-# A longer gradient counts as infinite, since its factor would underflow.
-_MAX_LENGTH = 1e30
+# A larger norm counts as infinite, because its clipping factor would underflow.
+_MAX_NORM = 1e30
 
 
 class _Gradients(NamedTuple):
@@ -38,17 +38,17 @@ class _Gradients(NamedTuple):
 
 
 class SampleClipper:
-    """Sums the clipped gradients of a module's samples.
+    """Sums a module's clipped per-sample gradients.
 
     Args:
-        module: In training mode. Copies of it are passed to `clipped_sum`.
-        loss: The mean loss of a batch, given outputs and targets.
-        inputs: A batch of made-up samples; any error of PyTorch on them is raised.
-        targets: Theirs.
-        most: A limit for `chunk`.
+        module: A module in training mode; `clipped_sum` receives copies of it.
+        loss: Returns the mean loss of a batch, given outputs and targets.
+        inputs: A dummy batch. Any error that PyTorch raises on it propagates.
+        targets: The targets of the dummy batch.
+        limit: An upper limit for `chunk`.
 
     Attributes:
-        chunk: The number of samples to pass at a time.
+        chunk: The number of samples to pass at once.
     """
 
     def __init__(
@@ -57,33 +57,33 @@ class SampleClipper:
         loss: Callable[[Any, Any], Any],
         inputs: Any,
         targets: Any,
-        most: int | None,
+        limit: int | None,
     ) -> None:
         self._loss, self._has_warned = loss, False
         is_plain = _is_plain_sequence(module, inputs)
-        self._gradients = self._by_layers if is_plain else self._each_alone
+        self._gradients = self._by_layers if is_plain else self._per_sample
         numbers = sum(each.rows.shape[1] for each in self._gradients(module, inputs, targets))
         is_perceptron = is_plain and nn.Conv2d not in map(type, module)
         fitting = max(1, min(512 if is_perceptron else 64, _MAX_NUMBERS // numbers))
-        self.chunk: int = min(fitting, most or fitting)
+        self.chunk: int = min(fitting, limit or fitting)
 
     def clipped_sum(self, module: Any, inputs: Any, targets: Any, clips: Any) -> Any:
-        """The flat sum over B samples, each cut to its length in `clips`; 0 if all of them fail.
+        """Clip each sample's gradient to its norm in `clips`, and return the flattened sum.
 
-        A sample on which the module raises an error adds nothing, and changes no other's gradient.
+        A sample on which the module raises contributes 0 and does not affect the other samples.
         """
         draws = torch.get_rng_state()
         try:
             return _sum(self._gradients(module, inputs, targets), clips)
         except Exception as error:
             if not self._has_warned:
-                logger.warning("samples on which the model fails add nothing (%s)", error)
+                logger.warning("ignoring samples on which the model fails (%s)", error)
             self._has_warned = True
         alone = zip(inputs.split(1), targets.split(1), strict=True)
         works = torch.tensor([self._works(module, *sample) for sample in alone])
         if not works.any():
             return torch.zeros(1)
-        # The others keep their positions, on which rounding and dropout depend.
+        # Keep the other samples in place, because rounding and dropout depend on their positions.
         chosen = torch.where(works, torch.arange(len(works)), works.int().argmax())
         torch.set_rng_state(draws)
         return _sum(self._gradients(module, inputs[chosen], targets[chosen]), clips * works)
@@ -95,12 +95,12 @@ class SampleClipper:
             return False
         return True
 
-    def _each_alone(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
+    def _per_sample(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
         def loss(parameters: Any, sample: Any, target: Any) -> Any:
             return self._loss(functional_call(module, parameters, sample[None]), target[None])
 
         trained = {name: p.detach() for name, p in module.named_parameters() if p.requires_grad}
-        # A copy, which a layer may change in place.
+        # Clone the inputs, because a layer may modify them in place.
         found = vmap(grad(loss), (None, 0, 0), randomness="different")(
             trained, inputs.clone(), targets
         )
@@ -129,14 +129,12 @@ class SampleClipper:
 
 def _sum(gradients: list[_Gradients], clips: Any) -> Any:
     """The flat sum of clipped gradients."""
-    parts = [
-        _lengths(rows) * (1 if inputs is None else _lengths(inputs)) for rows, inputs in gradients
-    ]
-    lengths = torch.linalg.vector_norm(torch.stack(parts), dim=0)
-    factors = (clips / lengths).clamp(max=1).where(lengths < _MAX_LENGTH, 0).float()[:, None]
+    parts = [_norms(rows) * (1 if inputs is None else _norms(inputs)) for rows, inputs in gradients]
+    norms = torch.linalg.vector_norm(torch.stack(parts), dim=0)
+    factors = (clips / norms).clamp(max=1).where(norms < _MAX_NORM, 0).float()[:, None]
 
     def finite(rows: Any) -> Any:
-        # Also if all are finite: a server can let one chosen sample overflow, and measure the time.
+        # Unconditional, or a server could make one sample overflow and detect the extra time.
         return rows.nan_to_num(0, 0, 0)
 
     sums = [
@@ -146,12 +144,12 @@ def _sum(gradients: list[_Gradients], clips: Any) -> Any:
     return torch.cat([each.flatten() for each in sums])
 
 
-def _lengths(rows: Any) -> Any:
+def _norms(rows: Any) -> Any:
     return rows.square().sum(1).double().sqrt() + _UNDERFLOW
 
 
 def _kernel_gradients(layer: Any, inputs: Any, derivatives: Any) -> Any:
-    """Each sample's gradient of a convolution's weight, shape (B, numbers of the weight)."""
+    """Each sample's gradient of a convolution's weight, flattened to shape (B, weight.numel())."""
     patches = nn.functional.unfold(
         inputs, layer.kernel_size, layer.dilation, layer.padding, layer.stride
     )
@@ -159,7 +157,7 @@ def _kernel_gradients(layer: Any, inputs: Any, derivatives: Any) -> Any:
 
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:
-    """Check for known, unchanged layers, whose parameters are all trained and used once."""
+    """Return True for unmodified, known layers whose parameters are all trained and used once."""
     if type(module) is not nn.Sequential or any(map(_is_changed, module.modules())):
         return False
     used = []
@@ -173,7 +171,7 @@ def _is_plain_sequence(module: Any, inputs: Any) -> bool:
 
 
 def _is_changed(layer: Any) -> bool:
-    """Check for hooks, or a replaced method."""
+    """Return True if the layer has hooks or a replaced `forward`."""
     return any(value for name, value in vars(layer).items() if name.endswith(("_hooks", "forward")))
 
 

@@ -1,4 +1,4 @@
-"""Load, adapt and save models with transformers, peft and timm, each imported where it is used."""
+"""Load, adapt and save models with transformers, peft and timm, which are imported on demand."""
 
 import warnings
 from collections import Counter
@@ -11,32 +11,32 @@ from typing import Any
 
 import torch
 
-from comlad.config import invalid, is_reference, loaded_function, require
+from comlad.config import is_reference, loaded_function, require
 from comlad.datasets import listed
 from comlad.problems._model_files import check_model_files
+from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Lora, Pretrained
 from comlad.problems._pytorch.network import first_line, new_module
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
-# The size of the files from which a model stays in bfloat16.
+# A model whose files are at least this large stays in bfloat16.
 _LARGE_BYTES = 10**9
 
 
 def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
-    """The module that the key `model` names, without adapters.
+    """Load the module that the key `model` names, without adapters.
 
     Args:
-        problem: The keys.
-        auto_class: The class of transformers that loads files.
-        classes: The outputs of the head, which may be new; None: the files have all weights.
-
-    Raises:
-        ConfigError: The files are not those of such a model.
+        problem: The model's settings.
+        auto_class: The name of the transformers class that loads the files.
+        classes: The size of the head, which may be newly initialized; None requires all weights.
     """
     name, dtype = problem.model, problem.dtype and getattr(torch, problem.dtype)
     if is_reference(name):
         module = new_module(name, loaded_function(name))
-        for parameter in module.parameters():  # not buffers, such as frequencies of positions
+        for (
+            parameter
+        ) in module.parameters():  # buffers, such as rotary frequencies, keep their dtype
             if dtype and parameter.is_floating_point() and parameter.element_size() > 1:
                 parameter.data = parameter.data.to(dtype)
         return module
@@ -57,19 +57,21 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
         )
     random = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
     random -= {*head_parameters(module)} if classes else set()
-    requirement = f"lacks the weights {listed(sorted(random))}: must be a model for {auto_class}"
-    require(not random, "model", name, requirement)
+    if random:
+        reason = f"lacks weights that {auto_class} requires: {listed(sorted(random))}"
+        raise setting_error("model", name, reason, "missing")
     return module
 
 
 def load_tokenizer(problem: Pretrained) -> Any:
-    """The tokenizer of the key `tokenizer`, or else `model`; None if there is none."""
+    """Load the tokenizer from `tokenizer`, or otherwise from `model`; None if there is none."""
     files = problem.files()
     directory = files.get("tokenizer", files.get("model"))
-    # Of a directory without a vocabulary, transformers makes an empty tokenizer.
+    # Without a vocabulary file, transformers would silently create an empty tokenizer.
     patterns = "tokenizer.json", "vocab.*", "*.model"
     if directory is None or not any(any(directory.glob(each)) for each in patterns):
-        require("tokenizer" not in files, "tokenizer", str(directory), "must have a vocabulary")
+        if "tokenizer" in files:
+            raise setting_error("tokenizer", str(directory), "has no vocabulary file", "missing")
         return None
     return _tokenizer(directory, problem.sha256)
 
@@ -97,7 +99,7 @@ def head_parameters(module: Any) -> dict[str, Any]:
 
 
 def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
-    """The module with adapters, and frozen but for them; `task` is one of peft's."""
+    """Add adapters and freeze all other parameters; `task` is a peft task type."""
     if lora is None:
         return module
     import peft
@@ -112,13 +114,16 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     # peft ignores a name that matches nothing, as long as another one matches.
     if unknown := [x for x in targets if not any(name.endswith(f".{x}") for name in names)]:
         known = listed(sorted({name.rpartition(".")[2] for name in layers}))
-        require(not lora.targets, "lora targets", unknown, f"must be layers, such as {known}")
+        if lora.targets:
+            reason = f"match no layer of the model; choose from {known}"
+            raise setting_error("lora.targets", unknown, reason, "unknown-name")
         targets = layers
-    # Added to its weights, the adapter of a layer would change the layer that is tied to it, too.
+    # Merging an adapter into a tied weight would also change the layer that shares it.
     named = dict(module.named_parameters(remove_duplicate=False))
     uses, ends = Counter(map(id, named.values())), tuple(f".{x}.weight" for x in targets)
     tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
-    require(not tied, "lora targets", list(targets), f"must not have tied weights: {listed(tied)}")
+    requirement, hint = "must not include tied weights", f"{listed(tied)} is tied to another layer"
+    require(not tied, "lora.targets", list(targets), requirement, hint, code="conflict")
     config = peft.LoraConfig(
         r=lora.rank,
         lora_alpha=lora.alpha or 2 * lora.rank,
@@ -126,22 +131,22 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
         task_type=task,
     )
     with _loading("lora", lora.to_table(), "peft"), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft finds the right value itself
+        warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
         return peft.get_peft_model(module, config)
 
 
 def without_adapters(module: Any) -> Any:
-    """A copy of a model of peft with its adapters added to the weights; others as they are."""
+    """A copy of a peft model with its adapters merged; any other module is returned unchanged."""
     if not hasattr(module, "merge_and_unload"):
         return module
     merged = deepcopy(module)
     if not getattr(module, "is_quantized", False):
-        merged.float()  # bfloat16 would round most of an adapter away
+        merged.float()  # in bfloat16, most of the adapter would be lost to rounding
     return merged.merge_and_unload()
 
 
 def savable_part(module: Any) -> Any:
-    """The model of transformers or peft that has all trained parameters of a module, or None."""
+    """The transformers or peft submodule that contains all trained parameters, or None."""
 
     def trained(part: Any) -> int:
         return sum(parameter.requires_grad for parameter in part.parameters())
@@ -153,22 +158,22 @@ def savable_part(module: Any) -> Any:
 def save_whole(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
     with _quiet():
-        if getattr(module, "is_quantized", False):  # few bits would round an adapter away
+        if getattr(module, "is_quantized", False):  # merging would round the adapter away
             module.save_pretrained(directory)
         else:
             without_adapters(module).save_pretrained(directory)
 
 
 def save_adapter(module: Any, problem: Pretrained, directory: Path) -> None:
-    """Write the adapters of a model of peft, with the name and revision of its base."""
+    """Write the adapters of a peft model, with the name and revision of its base model."""
     config = module.peft_config["default"]
     config.base_model_name_or_path, config.revision = problem.model, problem.revision
     module.save_pretrained(directory, save_embedding_layers=False)
-    (directory / "README.md").unlink(missing_ok=True)  # an empty form, with a path of this host
+    (directory / "README.md").unlink(missing_ok=True)  # a blank template that leaks a local path
 
 
 def _default_type(stored: Any, directory: Path) -> Any:
-    """The type for a model's files, the same on all hosts.
+    """Choose the dtype from the model's files, so that all hosts agree.
 
     Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
     """
@@ -177,7 +182,7 @@ def _default_type(stored: Any, directory: Path) -> Any:
 
 
 def _adaptable_layers(module: Any) -> list[str]:
-    """The names of the linear and convolutional layers, but for the head."""
+    """The names of the linear and convolutional layers, excluding the head."""
     head = head_parameters(module)
     return [
         name
@@ -193,12 +198,13 @@ def _loading(key: str, value: object, loader: str) -> Iterator[None]:
         with _quiet():
             yield
     except Exception as error:
-        raise invalid(key, value, f"must be accepted by {loader} ({first_line(error)})") from error
+        reason = f"cannot be loaded by {loader} ({first_line(error)})"
+        raise setting_error(key, value, reason, "unreadable") from error
 
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Hide the bars of transformers, and its report on weights, which `load_module` checks."""
+    """Hide transformers' progress bars and its weight report, which `load_module` checks itself."""
     from transformers.utils import logging
 
     level = logging.get_verbosity()

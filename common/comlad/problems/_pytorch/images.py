@@ -1,4 +1,4 @@
-"""The objective of a pretrained vision model: its head, and images as it expects them."""
+"""The objective of a pretrained vision model, with its head and image preprocessing."""
 
 import inspect
 import json
@@ -11,10 +11,11 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from comlad.config import is_reference, require
+from comlad.config import is_reference
 from comlad.datasets import Data
 from comlad.errors import ConfigError
-from comlad.problems._pretrained import Vision
+from comlad.problems._neural_network import setting_error
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.huggingface import (
     head_parameters,
@@ -25,34 +26,34 @@ from comlad.problems._pytorch.huggingface import (
 )
 from comlad.problems._pytorch.labels import LabelObjective
 
-# Pillow's numbers, which transformers uses.
+# Pillow's resampling constants, which transformers uses.
 _RESAMPLE = {"bilinear": 2, "bicubic": 3}
 _PROCESSOR = "preprocessor_config.json"
 
 
 @dataclass(frozen=True, slots=True)
 class _Preprocessing:
-    """Resizes images with pixels from 0 to 1, and normalises each channel.
+    """Resizes images with pixels in [0, 1], and normalizes each channel.
 
     Args:
-        size: Height and width; None: as they are.
-        moves_positions: Whether the model must be told to interpolate its position embeddings.
+        size: The height and width; None disables resizing.
+        interpolates_positions: True if the model must interpolate its position embeddings.
     """
 
     size: tuple[int, ...] | None
     mean: tuple[float, ...]
     std: tuple[float, ...]
     interpolation: str
-    moves_positions: bool = False
+    interpolates_positions: bool = False
 
     def __call__(self, images: Any) -> Any:
         if self.size not in (None, tuple(images.shape[2:])):
             images = F.interpolate(images, self.size, mode=self.interpolation, antialias=True)
         mean, std = (images.new_tensor(x)[:, None, None] for x in (self.mean, self.std))
-        return (images.clamp(0, 1) - mean) / std  # a grey image gets all channels
+        return (images.clamp(0, 1) - mean) / std  # broadcasts grayscale to all channels
 
     def to_json(self) -> dict[str, Any]:
-        """The configuration of an image processor of transformers that does the same."""
+        """The configuration of an equivalent transformers image processor."""
         size = {"size": {"height": self.size[0], "width": self.size[1]}} if self.size else {}
         return size | {
             "image_processor_type": "ViTImageProcessor",
@@ -64,15 +65,17 @@ class _Preprocessing:
         }
 
 
-class ImageObjective(LabelObjective[Vision]):
-    """The cross-entropy of a model of transformers or timm."""
+class ImageObjective(LabelObjective):
+    """The cross-entropy of a transformers or timm model."""
 
     evaluation_samples = 1000
+    _problem: Pretrained
 
-    def __init__(self, data: Data, problem: Vision) -> None:
+    def __init__(self, data: Data, problem: Pretrained, image_size: int | None) -> None:
         for part in (data.train, data.held_out):
             if "features" in part:
                 _check_images(part["features"])
+        self._image_size = image_size
         super().__init__(data, problem, "cross-entropy")
 
     def export(self, model: Vector, directory: Path) -> bool:
@@ -81,18 +84,21 @@ class ImageObjective(LabelObjective[Vision]):
             module = without_adapters(deepcopy(replica.module))
         steps: _Preprocessing = module.comlad_preprocessing
         names = list((self._encoding and self._encoding.classes) or ())
-        if (own := _timm_configuration(module)) is not None:
-            own |= {"input_size": (len(steps.mean), *(steps.size or ())), "label_names": names}
-            own |= {"crop_pct": 1.0, "crop_mode": "squash", "num_classes": self._classes}
+        if (timm_config := _timm_configuration(module)) is not None:
+            timm_config |= {
+                "input_size": (len(steps.mean), *(steps.size or ())),
+                "label_names": names,
+            }
+            timm_config |= {"crop_pct": 1.0, "crop_mode": "squash", "num_classes": self._classes}
             for key in ("test_input_size", "test_crop_pct"):
-                own.pop(key, None)
+                timm_config.pop(key, None)
         if hasattr(module, "save_pretrained"):
             module.config.id2label = dict(enumerate(names))
             module.config.label2id = {name: code for code, name in enumerate(names)}
             save_whole(module, directory)
-            if own is None:
+            if timm_config is None:
                 (directory / _PROCESSOR).write_text(json.dumps(steps.to_json(), indent=2), "utf-8")
-        elif own is not None:
+        elif timm_config is not None:
             _save_timm(module, names, directory)
         return directory.exists()
 
@@ -101,7 +107,7 @@ class ImageObjective(LabelObjective[Vision]):
         module = load_module(problem, "AutoModelForImageClassification", self._classes)
         if is_reference(problem.model):
             _fit_head(module, self._classes or 1)
-        module.comlad_preprocessing = _preprocessing(module, problem)
+        module.comlad_preprocessing = _preprocessing(module, problem.model, self._image_size)
         if problem.lora is None:
             return module
         head = head_parameters(module)
@@ -112,7 +118,7 @@ class ImageObjective(LabelObjective[Vision]):
 
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
         steps: _Preprocessing = module.comlad_preprocessing
-        if steps.moves_positions:
+        if steps.interpolates_positions:
             options["interpolate_pos_encoding"] = True
         return super()._logits(module, steps(inputs), **options)
 
@@ -122,23 +128,22 @@ def _save_timm(module: Any, names: list[str], directory: Path) -> None:
 
     save_for_hf(module, directory, {"label_names": names}, safe_serialization=True)
     config = json.loads((file := directory / "config.json").read_bytes())
-    # The file has it twice, and transformers would pass both to timm.
+    # The file contains num_classes twice, and transformers would pass both to timm.
     config.get("model_args", {}).pop("num_classes", None)
     file.write_text(json.dumps(config, indent=2), "utf-8")
 
 
 def _check_images(images: Any) -> None:
     if images.ndim not in (3, 4) or not images.size:
-        raise ConfigError(f"samples of shape {images.shape[1:]}: must be images")
+        message = f"the model expects images, but samples have shape {images.shape[1:]}"
+        raise ConfigError(message, key="data", code="mismatch")
     if images.dtype != np.uint8 and not 0 <= images.min() <= images.max() <= 1:
-        raise ConfigError(
-            f"pixels from {images.min():g} to {images.max():g}: must be bytes (uint8) or numbers "
-            "from 0 to 1, which are then normalised for the model"
-        )
+        message = f"pixel values range from {images.min():g} to {images.max():g}"
+        raise ConfigError(f"{message}; use uint8, or unnormalized values in [0, 1]", key="data")
 
 
 def _fit_head(module: Any, classes: int) -> None:
-    """Give the model of a function a new head, unless it has one for so many classes."""
+    """Replace the head of a custom model if it has the wrong number of classes."""
     inner, dtype = getattr(module, "timm_model", module), next(module.parameters()).dtype
     if hasattr(inner, "reset_classifier"):
         if inner.num_classes != classes:
@@ -153,21 +158,21 @@ def _fit_head(module: Any, classes: int) -> None:
 
 
 def _timm_configuration(module: Any) -> dict[str, Any] | None:
-    """The `pretrained_cfg` of a model of timm, which transformers may have wrapped."""
+    """The `pretrained_cfg` of a timm model, which transformers may have wrapped."""
     return getattr(getattr(module, "config", module), "pretrained_cfg", None)
 
 
-def _preprocessing(module: Any, problem: Vision) -> _Preprocessing:
-    """The steps of the model's image processor; pixels stay from 0 to 1 if it has none."""
-    chosen = _pair(problem.image_size)
-    if own := _timm_configuration(module):
+def _preprocessing(module: Any, name: str, image_size: int | None) -> _Preprocessing:
+    """The model's image preprocessing; without an image processor, pixels stay in [0, 1]."""
+    chosen = _pair(image_size)
+    if timm_config := _timm_configuration(module):
         first = next((x for x in module.modules() if isinstance(x, torch.nn.Conv2d)), None)
-        if first is not None and first.in_channels == 1:  # in_chans=1 leaves three means
-            own |= {key: (float(np.mean(own[key])),) for key in ("mean", "std")}
-        mode = "bicubic" if own.get("interpolation") == "bicubic" else "bilinear"
-        size = chosen or tuple(own["input_size"][1:])
-        return _Preprocessing(size, tuple(own["mean"]), tuple(own["std"]), mode)
-    config, table = getattr(module, "config", None), _processor_table(module, problem)
+        if first is not None and first.in_channels == 1:  # in_chans=1 keeps the three RGB means
+            timm_config |= {key: (float(np.mean(timm_config[key])),) for key in ("mean", "std")}
+        mode = "bicubic" if timm_config.get("interpolation") == "bicubic" else "bilinear"
+        size = chosen or tuple(timm_config["input_size"][1:])
+        return _Preprocessing(size, tuple(timm_config["mean"]), tuple(timm_config["std"]), mode)
+    config, table = getattr(module, "config", None), _processor_table(module, name)
     mean, std = np.outer([0.0, 1.0], np.ones(getattr(config, "num_channels", 1)))
     if table.get("do_normalize", bool(table)):
         mean, std = mean + table["image_mean"], std * table["image_std"]
@@ -183,8 +188,8 @@ def _preprocessing(module: Any, problem: Vision) -> _Preprocessing:
     )
 
 
-def _processor_table(module: Any, problem: Vision) -> dict[str, Any]:
-    """The configuration of the image processor beside the model's files; empty without one."""
+def _processor_table(module: Any, name: str) -> dict[str, Any]:
+    """The image processor configuration among the model's files; empty if there is none."""
     if not (source := getattr(module, "name_or_path", "")):
         return {}
     from transformers import ImageProcessingMixin
@@ -198,13 +203,13 @@ def _processor_table(module: Any, problem: Vision) -> dict[str, Any]:
         and not any(map(table.get, ("do_flip_channel_order", "rescale_offset", "include_top")))
         and (not table.get("do_normalize", True) or {"image_mean", "image_std"} <= table.keys())
     )
-    requirement = 'has an image processor with steps of its own: must be used with kind = "torch"'
-    require(bool(is_plain), "model", problem.model, requirement)
+    if not is_plain:
+        raise setting_error("model", name, 'has an unsupported image processor; use kind = "torch"')
     return table
 
 
 def _pair(size: Any) -> tuple[int, ...] | None:
-    """Height and width, from the forms that a size has in transformers."""
+    """Convert any of transformers' size formats to (height, width)."""
     if isinstance(size, dict):
         size = size.get("shortest_edge") or (size["height"], size["width"])
     return (size, size) if isinstance(size, int) else size and tuple(size)

@@ -1,4 +1,4 @@
-"""The modules and losses that come with `kind = "torch"`."""
+"""The built-in modules and losses of `kind = "torch"`."""
 
 from collections.abc import Callable, Sequence
 from math import isqrt, prod
@@ -7,7 +7,7 @@ from typing import Any
 import torch.nn.functional as F
 from torch import nn
 
-from comlad.config import invalid
+from comlad.problems._neural_network import setting_error
 
 
 def mlp(shape: Sequence[int], outputs: int) -> Any:
@@ -18,18 +18,18 @@ def mlp(shape: Sequence[int], outputs: int) -> Any:
 
 
 def cnn(shape: Sequence[int], outputs: int) -> Any:
-    """Two convolutions of 5×5 with pooling, then two linear layers.
+    """Two 5×5 convolutions with pooling, followed by two linear layers.
 
-    With 431,080 parameters for ten classes of 28×28 pixels, it is the network that ByzFL calls
-    cnn_mnist. Images below 16 pixels are padded. Flat samples are taken as square images.
+    This is ByzFL's cnn_mnist, with 431,080 parameters for ten classes of 28×28 images. Images
+    smaller than 16 pixels are padded, and flat samples are reshaped to square images.
     """
     layers = []
     if len(shape) == 1 and isqrt(shape[0]) ** 2 == shape[0]:
         shape = (1, isqrt(shape[0]), isqrt(shape[0]))
         layers.append(nn.Unflatten(1, shape))
     if len(shape) != 3 or min(shape[1:]) < 4:
-        requirement = f"needs images of 4×4 pixels or more, not samples of shape {tuple(shape)}"
-        raise invalid("model", "cnn", requirement)
+        problem = f"requires images of at least 4×4 pixels, but samples have shape {tuple(shape)}"
+        raise setting_error("model", "cnn", f'{problem}; use "mlp" for tabular data', "mismatch")
     padding = 0 if min(shape[1:]) >= 16 else 2
     height, width = (((side + 2 * padding - 4) // 2 + 2 * padding - 4) // 2 for side in shape[1:])
     return nn.Sequential(
@@ -52,13 +52,13 @@ def mean_squared_error(outputs: Any, targets: Any) -> Any:
 
 
 def weighted_cross_entropy(weights: Any, outputs: Any, targets: Any) -> Any:
-    """The mean of the samples' losses, each times the weight of its class."""
-    # With `weight=`, PyTorch divides by the weights of the batch: they cancel if it has one class.
+    """The mean of the class-weighted losses."""
+    # PyTorch's `weight=` normalizes by the batch's weights, which cancel in a single-class batch.
     losses = F.cross_entropy(outputs, targets, reduction="none")
     return (losses * weights.to(losses)[targets]).mean()
 
 
-# Of samples with this shape and with this number of outputs.
+# Each takes the shape of a sample and the number of outputs.
 MODULES: dict[str, Callable[[Sequence[int], int], Any]] = {"cnn": cnn, "mlp": mlp}
 
 LOSSES: dict[str, Callable[[Any, Any], Any]] = {

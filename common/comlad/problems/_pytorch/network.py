@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from comlad.config import invalid, loaded_function, require
+from comlad.config import loaded_function
 from comlad.errors import ConfigError
+from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
-from comlad.problems._torch import EXTRA_MODULES, NeuralNetwork
 from comlad.process.allocator import MAX_KEPT_BYTES
 from comlad.process.threads import lasting_pool, use_torch_threads
 
@@ -26,14 +26,14 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Tensors = Sequence[Any]
 
-# PyTorch's tensors begin at multiples of so many bytes.
+# The alignment of PyTorch's tensors, in bytes.
 _ALIGNED = 64
-# All threads of a process share PyTorch's generators: what draws from them runs in this one.
+# All threads share PyTorch's global generators, so all random draws run in this one thread.
 _DRAWS = lasting_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):
-    """A batch that has passed through a module: its outputs, its labels, and their mean loss."""
+    """The result of a forward pass: the outputs, the labels, and a function for the mean loss."""
 
     outputs: Any
     targets: Any
@@ -42,38 +42,33 @@ class Forward(NamedTuple):
 
 @dataclass(slots=True)
 class Replica:
-    """A copy of a module with its trainable parameters, for one thread at a time."""
+    """A copy of a module and its trainable parameters, used by one thread at a time."""
 
     module: Any
     parameters: Tensors
     training: bool = False
 
 
-class Network:
-    """Copies of a module that share the values of their parameters.
+class FlatModule:
+    """A pool of replicas of a module, whose trainable parameters come from a flat vector.
 
-    Frozen parameters and buffers are the same in all processes: they are initialised from seed 0.
-    They keep their types, and exist once for all copies.
+    Frozen parameters and buffers are initialized from seed 0, so they are equal in all processes.
+    They keep their dtypes and are shared by all replicas.
 
     Args:
-        problem: The keys.
+        problem: The network's settings.
         build: Returns a new module.
-        trial: Passes an example through a module on the CPU, which initialises lazy layers and
-            shows whether the module draws random numbers.
-        check: Gets the module, set to evaluate, and the result of a trial with gradients; raises an
-            error if they are not as they must be.
+        trial: Runs an example batch through a module on the CPU, which initializes lazy layers and
+            reveals whether the module uses random numbers.
+        check: Validates the module (in evaluation mode) and a forward pass with gradients.
 
     Attributes:
         dimension: Q, the number of trainable parameters.
-        draws: Whether the module draws random numbers, as dropout does: in evaluation, at False,
-            and in training, at True.
-        output_shape: Of the outputs for the example.
-        activations: The number of outputs of all layers for the example.
-        has_short_floats: Whether a parameter has fewer than 32 bits.
+        draws: Maps the training flag to whether the module uses random numbers, as dropout does.
+        output_shape: The shape of the outputs for the example batch.
+        activations: The total number of layer outputs for the example batch.
+        has_short_floats: True if any parameter has fewer than 32 bits.
         traits: The result of `check`.
-
-    Raises:
-        ConfigError: The module fails on the example, or changes state of its own in training.
     """
 
     def __init__(
@@ -87,7 +82,7 @@ class Network:
         self.device = _device(problem.device)
         self.draws: dict[bool, bool] = {}
         self.activations = 0
-        module = draw(0, self.device, partial(self._examined, check))
+        module = run_seeded(0, self.device, partial(self._examined, check))
         self.has_short_floats = any(x.dtype.itemsize < 4 for x in module.parameters())
         for warning in _warnings(module):
             logger.warning("%s: %s", self._name, warning)
@@ -101,15 +96,15 @@ class Network:
         self._idle: list[Replica] = []
 
     def initial(self, seed: int) -> NDArray[np.float32]:
-        """The parameters of a new module that is initialised from a seed."""
-        parameters = _trainable(draw(seed, self.device, self._initialised)[0])
+        """The flat parameters of a new module that is initialized from this seed."""
+        parameters = _trainable(run_seeded(seed, self.device, self._initialized)[0])
         return np.concatenate([p.detach().float().numpy().ravel() for p in parameters])
 
     def values(self, model: Vector) -> Tensors:
-        """The parameters as tensors of the module's types, a copy of the flat vector."""
+        """Copy the flat vector into tensors with the module's shapes and dtypes."""
         values, start = [], 0
         for shape, length, empty in zip(self._shapes, self.lengths, self._no_values, strict=True):
-            # Not a view, whose address would not be aligned: that can change the last bits.
+            # Copy, because an unaligned view can change floating-point rounding.
             value = _aligned(shape) if 4 * length >= MAX_KEPT_BYTES else torch.empty(shape)
             with np.errstate(over="ignore"):  # if the model diverges
                 value.numpy()[...] = model[start : start + length].reshape(shape)
@@ -119,7 +114,7 @@ class Network:
 
     @contextmanager
     def replica(self, values: Tensors, *, training: bool) -> Iterator[Replica]:
-        """A module with these parameters, which no other thread uses in the meantime."""
+        """Borrow a replica with these parameter values for exclusive use."""
         try:
             replica = self._idle.pop()
         except IndexError:
@@ -137,7 +132,7 @@ class Network:
             self._idle.append(replica)
 
     def state(self, model: Vector) -> dict[str, NDArray[Any]]:
-        """The arrays of `state_dict()`, with frozen parameters and buffers."""
+        """The arrays of `state_dict()`, including frozen parameters and buffers."""
         with self.replica(self.values(model), training=False) as replica:
             state = replica.module.state_dict()
         return {
@@ -146,8 +141,8 @@ class Network:
             if torch.is_tensor(value)
         }
 
-    def _initialised(self) -> tuple[Any, Forward]:
-        """A new module on the CPU, and its first trial."""
+    def _initialized(self) -> tuple[Any, Forward]:
+        """Build a module on the CPU, and run its first forward pass."""
         module = new_module(self._name, self._build).cpu()
         types = {x.dtype for x in (*module.parameters(), *module.buffers())}
         # Small gradients become 0 in float16.
@@ -167,16 +162,16 @@ class Network:
                 part.eval()
 
     def _examined(self, check: Callable[[Any, Forward], Any]) -> Any:
-        """A new module that is set to evaluate; sets the attributes that trials show."""
+        """Build and test a module, record its properties, and return it in evaluation mode."""
 
         def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
             self.activations += outputs.numel() if torch.is_tensor(outputs) else 0
 
-        module, example = self._initialised()
+        module, example = self._initialized()
         buffers = _buffers(module)
         layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
         hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
-        # Last without gradients: tensors that the module keeps could not be copied with them.
+        # Run the last passes without gradients: deepcopy fails on cached tensors that have them.
         with torch.no_grad():
             for training in (True, False):
                 state = torch.get_rng_state()
@@ -187,10 +182,10 @@ class Network:
                     hooks.pop().remove()
         for name, value in _buffers(module).items():
             if name not in buffers or not torch.equal(value, buffers[name]):
-                requirement = f"must not change its buffer {name} in training: devices share none"
-                raise invalid("model", self._name, requirement)
-        requirement = "must have parameters that can be trained"
-        require(len(_trainable(module)) > 0, "model", self._name, requirement)
+                reason = f"changes its buffer {name} during training, but devices share no buffers"
+                raise setting_error("model", self._name, reason, "conflict")
+        if not _trainable(module):
+            raise setting_error("model", self._name, "has no trainable parameters", "missing")
         self.traits = check(module, example)
         module.zero_grad()
         self.output_shape = tuple(getattr(example.outputs, "shape", ()))
@@ -199,33 +194,32 @@ class Network:
     def _refuse_running_statistics(self, module: Any) -> None:
         for name, part in module.named_modules():
             if part.training and getattr(part, "track_running_stats", False):
-                requirement = (
-                    f"{name or 'it'} is a {type(part).__name__} with running statistics, which "
-                    "devices do not share: must be GroupNorm, or have track_running_stats=False"
-                )
-                raise invalid("model", self._name, requirement)
+                layer = f"{type(part).__name__} layer {name!r}"
+                fix = "use GroupNorm, or set track_running_stats=False"
+                reason = f"keeps running statistics in its {layer}, which devices do not share"
+                raise setting_error("model", self._name, f"{reason}; {fix}", "conflict")
 
 
 def _warnings(module: Any) -> Iterator[str]:
     is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     if is_old and any(x.is_cpu and x.dtype == torch.bfloat16 for x in module.parameters()):
-        yield 'bfloat16 can take ten times as long on this CPU as [problem] dtype = "float32"'
+        yield 'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"'
     variances = [x for name, x in module.named_buffers() if name.endswith("running_var")]
     if variances and all(bool((x == 1).all()) for x in variances):
-        yield "BatchNorm has no statistics and gets none: must be pretrained, or be GroupNorm"
+        yield "BatchNorm statistics are untrained and frozen; use a pretrained model or GroupNorm"
 
 
 def has_embedding(model: str) -> bool:
-    """Check whether the module of FILE.py:FUNCTION looks up codes, which must not be scaled."""
+    """Return True if the module of FILE.py:FUNCTION takes indices, which must not be scaled."""
     return _has_embedding(model, loaded_function(model))
 
 
 @lru_cache(16)
 def _has_embedding(name: str, build: Callable[[], Any]) -> bool:
-    return looks_up_codes(draw(0, torch.device("cpu"), partial(new_module, name, build)))
+    return has_embedding_layer(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)))
 
 
-def looks_up_codes(module: Any) -> bool:
+def has_embedding_layer(module: Any) -> bool:
     kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
     return any(isinstance(part, kinds) for part in module.modules())
 
@@ -238,15 +232,16 @@ def new_module(name: str, build: Callable[[], Any]) -> Any:
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
             raise
-        requirement = f"must return a torch.nn.Module ({type(error).__name__}: {error})"
-        raise invalid("model", name, requirement) from error
+        reason = f"raised {type(error).__name__}: {error}"
+        raise setting_error("model", name, reason, "failed") from error
     if not isinstance(module, torch.nn.Module):
-        raise invalid("model", name, f"returned {module!r}: must return a torch.nn.Module")
+        reason = f"returned {module!r} instead of a torch.nn.Module"
+        raise setting_error("model", name, reason, "wrong-type")
     return module
 
 
-def draw(seed: int, device: Any, function: Callable[[], T], threads: int = 1) -> T:
-    """Call a function that draws from PyTorch's global generators, which are restored."""
+def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int = 1) -> T:
+    """Call a function with PyTorch's global generators seeded, and restore them afterwards."""
     gpus = [torch.cuda.current_device()] if device.type == "cuda" else []
 
     def run() -> T:
@@ -263,13 +258,13 @@ def draw(seed: int, device: Any, function: Callable[[], T], threads: int = 1) ->
 def _device(name: str) -> Any:
     if name == "auto":
         name = "cuda" if torch.cuda.is_available() else "cpu"
-    requirement = "PyTorch finds no GPU here: must be 'cpu' or 'auto'"
-    require(name == "cpu" or torch.cuda.is_available(), "device", name, requirement)
+    if name != "cpu" and not torch.cuda.is_available():
+        raise setting_error("device", name, 'is not available; use "cpu" or "auto"', "unavailable")
     return torch.device(name)
 
 
 def _aligned(shape: tuple[int, ...]) -> Any:
-    """Like `torch.empty`, but in numpy's memory, whose huge pages cause few page faults."""
+    """Like `torch.empty`, but allocated by numpy, whose huge pages cause fewer page faults."""
     length = math.prod(shape)
     memory = np.empty(length + _ALIGNED // 4, np.float32)
     start = -memory.ctypes.data % _ALIGNED // 4
@@ -281,7 +276,7 @@ def _with_numpy_type(value: Any) -> Any:
 
 
 def checksum(parameters: Tensors) -> int:
-    """A number that almost surely changes with the parameters."""
+    """A cheap, non-cryptographic hash of the parameters."""
     return sum(int(value.detach().float().view(torch.int32).sum()) for value in parameters) % 2**64
 
 

@@ -1,8 +1,8 @@
-"""Gradients and metrics of a neural network, spread over all cores.
+"""Compute the gradients and metrics of a neural network on all cores.
 
-Each gradient is computed by one thread with a copy of the module of its own, and with one thread
-inside PyTorch. So its bits do not depend on the number of cores, nor on what is computed beside it.
-With `all_cores` it is the other way round: one gradient at a time, by all threads of PyTorch.
+Each gradient is computed by one thread, with its own copy of the module and with PyTorch limited
+to a single thread. Results are therefore bitwise independent of the number of cores and of any
+concurrent work. With `all_cores`, gradients are computed one at a time by all of PyTorch's threads.
 """
 
 import logging
@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -19,47 +19,41 @@ import torch
 from numpy.random import Generator, SeedSequence
 from numpy.typing import NDArray
 
-from comlad.config import invalid, is_reference, loaded_function
+from comlad.config import is_reference, loaded_function
 from comlad.datasets import Arrays, Data
-from comlad.errors import ConfigError
-from comlad.problems._linear_models import check_samples, subset_scales
+from comlad.problems._neural_network import NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Objective, Vector
+from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import savable_part, save_whole
 from comlad.problems._pytorch.network import (
+    FlatModule,
     Forward,
-    Network,
     Replica,
     checksum,
-    draw,
     first_line,
+    run_seeded,
 )
-from comlad.problems._torch import NeuralNetwork
+from comlad.problems._subsets import SampleObjective, required_arrays
 from comlad.process.cores import available_cores
 from comlad.process.threads import lasting_pool, use_torch_threads
 
 T = TypeVar("T")
-P = TypeVar("P", bound=NeuralNetwork)
 
 logger = logging.getLogger("comlad.evaluation")  # `comlad run` shows it with its progress
 
-# The most samples that are computed at a time, and the most outputs of all layers for them.
+# The default limits of one forward pass: samples, and activations summed over all layers.
 _MAX_CHUNK, _MAX_ACTIVATIONS = 128, 2**26
-# An evaluation logs its progress after so many outputs of layers: about half a minute of a core.
+# Evaluation logs its progress after this many activations, about 30 seconds on one core.
 _LOG_EVERY = 2**30
 
-# A process has several objectives of one problem, for other samples; they share a pretrained model.
-_networks: WeakValueDictionary[Hashable, Network] = WeakValueDictionary()
+# The objectives of one problem (for training, evaluation, …) share a pretrained model.
+_networks: WeakValueDictionary[Hashable, FlatModule] = WeakValueDictionary()
 
 
-class TorchObjective(Objective, Generic[P]):
-    """f_k(x) = s_k Σ_{D_k} loss; x has the trained parameters of a module.
+class TorchObjective(SampleObjective):
+    """f_k(x) = s_k Σ_{D_k} loss, where x contains the trainable parameters of a module.
 
-    A subclass builds the module, passes samples through it, and calls `_start` once it can.
-
-    Args:
-        data: The samples in subsets.
-        problem: The keys.
+    A subclass builds the module and runs its forward pass. Its constructor must call `_start`.
     """
 
     dtype = np.dtype(np.float32)
@@ -67,37 +61,30 @@ class TorchObjective(Objective, Generic[P]):
     evaluation_samples: int | Literal["all"] = 5000
     _MIN_CHUNK = 1
 
-    def __init__(self, data: Data, problem: P) -> None:
-        try:
-            features, labels, sizes = (data.train[x] for x in ("features", "labels", "sizes"))
-        except KeyError as missing:
-            raise ConfigError(f"a neural network without an array {missing}") from missing
-        flat = features.reshape(*features.shape[:1], math.prod(features.shape[1:]))
-        check_samples(flat, np.empty(labels.shape[:1], bool), sizes)
-        self.features: NDArray[Any] = features
-        self.labels: NDArray[Any] = labels
-        self.sizes = sizes.astype(np.intp)
-        self.scales = subset_scales(self.sizes, data.train.get("scales"))
+    def __init__(self, data: Data, problem: NeuralNetwork) -> None:
+        features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
+        shape = (*features.shape[:1], math.prod(features.shape[1:]))
+        super().__init__(shape, np.empty(labels.shape[:1], bool), sizes, data.train.get("scales"))
+        self.features, self.labels = features, labels
         self.held_out, self._problem = data.held_out, problem
-        self._starts = np.cumsum(self.sizes) - self.sizes
         self._classes: int | None = None
 
     def _start(self, features: NDArray[Any], labels: NDArray[Any], longer: float = 1) -> None:
-        """Make the network, and try it on two samples; real ones are so many times `longer`."""
+        """Build the network and test it on two samples; real samples are `longer` times as long."""
         problem, name, shape = self._problem, self._problem.model, self._batch_shape(features)
 
         def trial(module: Any) -> Forward:
             try:
                 return self._forward(module, features, labels, "cpu")
             except Exception as error:
-                requirement = f"must accept a batch of shape {shape} ({first_line(error)})"
-                raise invalid("model", name, requirement) from error
+                reason = f"failed on a batch of shape {shape} ({first_line(error)})"
+                raise setting_error("model", name, reason, "failed") from error
 
         key = problem, is_reference(name) and loaded_function(name), shape, self._classes
         if not isinstance(problem, Pretrained):
-            network = Network(problem, self._build, trial, self._check)
+            network = FlatModule(problem, self._build, trial, self._check)
         else:
-            network = _networks.get(key) or Network(problem, self._build, trial, self._check)
+            network = _networks.get(key) or FlatModule(problem, self._build, trial, self._check)
             _networks[key] = network
         self._network, self._activations = network, max(network.activations / 2 * longer, 1)
         fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
@@ -111,7 +98,7 @@ class TorchObjective(Objective, Generic[P]):
 
     @abstractmethod
     def _build(self) -> Any:
-        """A new module."""
+        """Return a new module."""
 
     @abstractmethod
     def _forward(
@@ -121,13 +108,13 @@ class TorchObjective(Objective, Generic[P]):
 
     @abstractmethod
     def _check(self, module: Any, example: Forward) -> Any:
-        """Raise ConfigError unless the module can be trained; returns `Network.traits`."""
+        """Raise ConfigError unless the module is trainable; the result becomes its `traits`."""
 
     def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
         return features.shape
 
     def _terms(self, labels: NDArray[Any]) -> int:
-        """The number of terms of which the loss of these samples is the mean."""
+        """The number of terms that the loss of these samples averages over."""
         return len(labels)
 
     @property
@@ -137,12 +124,12 @@ class TorchObjective(Objective, Generic[P]):
     def initial(self, rng: Generator) -> Vector:
         return self._network.initial(int(rng.integers(2**63)))
 
-    def gradients(self, model: Vector, subsets: NDArray[np.intp]) -> NDArray[np.float32]:
+    def gradients(self, model: Vector, subsets: Indices) -> NDArray[np.float32]:
         everything = [np.arange(size) for size in self.sizes[subsets].tolist()]
         return self.sampled_gradients(model, subsets, everything)
 
     def sampled_gradients(
-        self, model: Vector, subsets: NDArray[np.intp], samples: Sequence[NDArray[np.intp]]
+        self, model: Vector, subsets: Indices, samples: Sequence[Indices]
     ) -> NDArray[np.float32]:
         result = np.empty((len(subsets), self.dimension), np.float32)
 
@@ -152,11 +139,11 @@ class TorchObjective(Objective, Generic[P]):
         list(self._map(compute, len(subsets), model, training=True))
         return result
 
-    def loss(self, model: NDArray[np.float64]) -> float:
+    def loss(self, model: Floats) -> float:
         losses = self._batches(lambda batch: float(batch.loss()), model, self.features, self.labels)
         return self._mean(losses, self.labels)
 
-    def named_arrays(self, model: NDArray[np.float64]) -> Arrays:
+    def named_arrays(self, model: Floats) -> Arrays:
         """The module's `state_dict()` with these parameters."""
         return self._network.state(model)
 
@@ -168,26 +155,20 @@ class TorchObjective(Objective, Generic[P]):
 
     @cached_property
     def _terms_per_sample(self) -> list[float]:
-        return [self._terms(x) / max(len(x), 1) for x in np.split(self.labels, self._starts[1:])]
+        return [self._terms(x) / max(len(x), 1) for x in np.split(self.labels, self._starts[1:-1])]
 
     def _write_gradient(
-        self, replica: Replica, subset: int, chosen: NDArray[np.intp], row: NDArray[np.float32]
+        self, replica: Replica, subset: int, chosen: Indices, row: NDArray[np.float32]
     ) -> None:
-        """Write the estimate of f_k's gradient from the chosen samples to `row`."""
+        """Write the minibatch gradient of f_k on the chosen samples to `row`."""
         if not len(chosen):
             row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
         for chunk in self._chunks(len(chosen)):
             members = self._starts[subset] + chosen[chunk]
-            loss = self._apply(
-                lambda batch: batch.loss(),
-                replica,
-                self.features,
-                self.labels,
-                members,
-                subset=subset,
-            )
+            batch = self.features, self.labels, members
+            loss = self._apply(lambda result: result.loss(), replica, *batch, subset=subset)
             gradients = torch.autograd.grad(loss, replica.parameters, materialize_grads=True)
             factor = scale * self._terms(self.labels[members]) / self._terms_per_sample[subset]
             for part, gradient in zip(parts, gradients, strict=True):
@@ -197,11 +178,11 @@ class TorchObjective(Objective, Generic[P]):
     def _test(
         self, model: Vector, keep: Callable[[Forward], T] | None = None
     ) -> tuple[float, dict[str, float], list[T]]:
-        """The training loss; the held-out loss and own metrics; `keep` of each held-out batch."""
+        """Return the training loss, the held-out metrics, and `keep` of each held-out batch."""
 
         def measure(batch: Forward) -> tuple[dict[str, float], list[T]]:
-            own = self._problem.own_metrics(batch.outputs, batch.targets)
-            return {"loss": float(batch.loss()), **own}, [keep(batch)] if keep else []
+            custom = self._problem.custom_metrics(batch.outputs, batch.targets)
+            return {"loss": float(batch.loss()), **custom}, [keep(batch)] if keep else []
 
         features, labels = self.held_out["features"], self.held_out["labels"]
         batches = self._batches(measure, model, features, labels)
@@ -209,9 +190,9 @@ class TorchObjective(Objective, Generic[P]):
         loss = means["loss"] if features is self.features else self.loss(model)
         return loss, means, [each for _, kept in batches for each in kept]
 
-    def _mean(self, of_batches: Sequence[float], labels: NDArray[Any]) -> float:
+    def _mean(self, batch_means: Sequence[float], labels: NDArray[Any]) -> float:
         terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
-        return sum(x * count for x, count in zip(of_batches, terms, strict=True)) / sum(terms)
+        return sum(x * count for x, count in zip(batch_means, terms, strict=True)) / sum(terms)
 
     def _batches(
         self,
@@ -220,7 +201,7 @@ class TorchObjective(Objective, Generic[P]):
         features: NDArray[Any],
         labels: NDArray[Any],
     ) -> list[T]:
-        """Apply a function to batches of all samples."""
+        """Split the samples into batches, and apply a function to each forward pass."""
         everything, chunks = np.arange(len(labels)), self._chunks(len(labels))
 
         def compute(i: int, replica: Replica) -> T:
@@ -236,7 +217,7 @@ class TorchObjective(Objective, Generic[P]):
     def _map(
         self, compute: Callable[[int, Replica], T], count: int, model: Vector, *, training: bool
     ) -> Iterator[T]:
-        """`compute(i, replica)` for i < `count`, with modules that have the model's parameters."""
+        """Call `compute(i, replica)` for each i < `count`, on replicas with these parameters."""
         values = self._network.values(model)
 
         def run(i: int) -> T:
@@ -253,11 +234,11 @@ class TorchObjective(Objective, Generic[P]):
         replica: Replica,
         features: NDArray[Any],
         labels: NDArray[Any],
-        members: NDArray[np.intp],
+        members: Indices,
         *,
         subset: int | None = None,
     ) -> T:
-        """Apply a function to a batch of some samples, all of one subset if it is given."""
+        """Apply a function to the forward pass of `members`, which belong to `subset` if given."""
         device, training = self._network.device, replica.training
         batch = features[members], labels[members]
 
@@ -267,14 +248,16 @@ class TorchObjective(Objective, Generic[P]):
 
         if not self._network.draws[training]:
             return forward()
-        # With the model in the seed, dropout differs between rounds with the same samples. These
-        # count from the start of their subset, since a device may not have the subsets before it.
+        # The seed includes the model, so dropout differs between rounds with the same samples.
+        # Indices are relative to the subset, because a device may lack the preceding subsets.
         if subset is not None:
             members = np.append(subset, members - self._starts[subset])
         seed = SeedSequence([checksum(replica.parameters), *members.tolist()])
-        return draw(int(seed.generate_state(1, np.uint64)[0]), device, forward, self._inner_threads)
+        return run_seeded(
+            int(seed.generate_state(1, np.uint64)[0]), device, forward, self._inner_threads
+        )
 
     def _chunks(self, count: int) -> list[slice]:
-        """Slices of about the same length, which bound the memory for activations."""
+        """Slices of nearly equal length, which bound the activation memory."""
         chunks = math.ceil(count / self._chunk)
         return [slice(count * i // chunks, count * (i + 1) // chunks) for i in range(chunks)]

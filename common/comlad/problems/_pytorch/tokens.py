@@ -1,4 +1,4 @@
-"""The objective of a language model: sequences of tokens, with a label for each token."""
+"""The objective of a language model, whose samples are token sequences."""
 
 import inspect
 from collections.abc import Mapping
@@ -11,11 +11,11 @@ import torch
 import torch.nn.functional as F
 from numpy.typing import NDArray
 
-from comlad.config import invalid, is_reference, require
+from comlad.config import is_reference, require
 from comlad.datasets import IGNORED, PADDING, Data
-from comlad.errors import ConfigError
-from comlad.problems._language_model import LanguageModel
-from comlad.problems._protocol import Vector
+from comlad.problems._neural_network import setting_error
+from comlad.problems._pretrained import Pretrained
+from comlad.problems._protocol import Floats, Vector
 from comlad.problems._pytorch.huggingface import (
     load_module,
     load_tokenizer,
@@ -24,18 +24,19 @@ from comlad.problems._pytorch.huggingface import (
 )
 from comlad.problems._pytorch.network import Forward
 from comlad.problems._pytorch.objective import TorchObjective
+from comlad.problems._subsets import array_error
 
-# The tokens of the sequences on which a module is tried.
+# The length of the sequences used to test a module.
 _EXAMPLE_LENGTH = 4
 
 
 class _Traits(NamedTuple):
-    """The properties of a module that trials show.
+    """The properties of a module, found by test runs.
 
     Args:
         ids: The number of token ids that it accepts.
-        shifts: Whether the label at position i is predicted at i − 1, and the first one never.
-        looks_ahead: Whether logits depend on later tokens.
+        shifts: True if position i − 1 predicts label i, so that the first label is unused.
+        looks_ahead: True if logits depend on later tokens.
     """
 
     ids: int
@@ -43,20 +44,21 @@ class _Traits(NamedTuple):
     looks_ahead: bool
 
 
-class TokenObjective(TorchObjective[LanguageModel]):
+class TokenObjective(TorchObjective):
     """f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k."""
 
     evaluation_samples = 256
+    _problem: Pretrained
 
-    def __init__(self, data: Data, problem: LanguageModel) -> None:
+    def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
         super().__init__(data, problem)
-        ids, labels = self.features, self.labels
-        if not (ids.dtype == labels.dtype == np.int64 and labels.ndim == 2) or (
-            ids.shape != labels.shape
+        ids, labels, self._length = self.features, self.labels, length
+        if not (
+            ids.dtype == labels.dtype == np.int64 and ids.ndim == 2 and ids.shape == labels.shape
         ):
-            raise ConfigError(f"ids {ids.shape}, labels {labels.shape}: must be int64, (m, length)")
-        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, problem.length)) % 2, (2, 1))
-        self._start(example, example, problem.length / example.shape[1])
+            raise array_error("labels", "and the token ids must both be int64 of shape (m, length)")
+        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, length)) % 2, (2, 1))
+        self._start(example, example, length / example.shape[1])
         self._traits: _Traits = self._network.traits
         self._vocabulary = self._network.output_shape[-1]
         for part in filter(None, (data.train, data.held_out)):
@@ -67,7 +69,7 @@ class TokenObjective(TorchObjective[LanguageModel]):
         flipped.labels = np.where(labels == IGNORED, IGNORED, self._vocabulary - 1 - labels)
         return flipped
 
-    def evaluate(self, model: NDArray[np.float64]) -> Mapping[str, float]:
+    def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
         loss, means, _ = self._test(model)
@@ -76,7 +78,7 @@ class TokenObjective(TorchObjective[LanguageModel]):
 
     def export(self, model: Vector, directory: Path) -> bool:
         problem = self._problem
-        # The base of a function has no name by which an adapter could refer to it.
+        # An adapter refers to its base model by name, which a model from a function lacks.
         if problem.lora and not is_reference(problem.model):
             with self._network.replica(self._network.values(model), training=False) as replica:
                 save_adapter(replica.module, problem, directory)
@@ -90,9 +92,9 @@ class TokenObjective(TorchObjective[LanguageModel]):
         problem = self._problem
         module = load_module(problem, "AutoModelForCausalLM")
         most = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
-        requirement = f"must be at most {most}, the positions of the model"
-        require(not 0 < most < problem.length, "length", problem.length, requirement)
-        if getattr(module, "loss_type", "") is None:  # transformers warns, and then takes this
+        requirement = f"must be at most the model's context length ({most})"
+        require(not 0 < most < self._length, "length", self._length, requirement)
+        if getattr(module, "loss_type", "") is None:  # transformers' fallback, minus its warning
             module.loss_type = "ForCausalLM"
         return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
 
@@ -116,20 +118,22 @@ class TokenObjective(TorchObjective[LanguageModel]):
     def _check(self, module: Any, example: Forward) -> _Traits:
         shape, name = tuple(getattr(example.outputs, "shape", ())), self._problem.model
         ids = example.targets.numpy()
-        requirement = f"returned logits {shape} for ids {ids.shape}: must have a row for each id"
-        require(shape[:-1] == ids.shape, "model", name, requirement)
+        if shape[:-1] != ids.shape:
+            reason = f"returned logits of shape {shape} for token ids of shape {ids.shape}"
+            raise setting_error("model", name, f"{reason}; expected one row per token", "mismatch")
         loss = example.loss()
-        valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
-        require(valid, "model", name, f"returned the loss {loss}: must be a scalar tensor")
+        if not (torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad):
+            reason = f"returned the loss {loss}; expected a scalar tensor"
+            raise setting_error("model", name, reason, "wrong-type")
         other, first_only = ids.copy(), np.full_like(ids, IGNORED)
         other[:, -1], first_only[:, 0] = 1 - ids[:, -1], 0
         with torch.no_grad():
             one, two = (self._forward(module, x, first_only, "cpu") for x in (ids, other))
-            # Not 0 in a mixture of experts, which rounds a token by what its expert has besides.
+            # Not exactly 0 in a mixture of experts, where rounding depends on an expert's batch.
             change = (one.outputs - two.outputs)[:, :-1].abs().max() / one.outputs.abs().max()
             looks_ahead = bool(change > 64 * torch.finfo(one.outputs.dtype).eps)
-            shifts = not one.loss() > 0  # the mean loss of no token is NaN or 0
-        # In bfloat16 rounding hides the change, but attention layers of transformers tell.
+            shifts = not one.loss() > 0  # the mean over zero tokens is NaN or 0
+        # bfloat16 rounding can hide the change, so also ask transformers' attention layers.
         looks_ahead |= {x.is_causal for x in module.modules() if hasattr(x, "is_causal")} == {False}
         tables = [x.num_embeddings for x in module.modules() if hasattr(x, "num_embeddings")]
         if hasattr(module, "get_input_embeddings"):
@@ -139,23 +143,19 @@ class TokenObjective(TorchObjective[LanguageModel]):
     def _check_tokens(self, ids: NDArray[Any], labels: NDArray[Any]) -> None:
         name, is_labelled = self._problem.model, labels != IGNORED
         if not is_labelled[:, 1:].any(axis=1).all():
-            raise ConfigError("a sequence without labels: must have one after its first token")
+            raise array_error("labels", "has a sequence with no label after its first token")
         for what, values, count in (
             ("token id", ids[ids != PADDING], self._traits.ids),
             ("label", labels[is_labelled], self._vocabulary),
         ):
             if (wrong := values[(values < 0) | (values >= count)]).size:
-                found = f"the data has the {what} {wrong[0]}"
-                raise invalid("model", name, f"{found}: must be from 0 to {count - 1}")
-        if (self._traits.looks_ahead or not self._traits.shifts) and (
-            (ids == labels)[is_labelled].all()
-        ):
-            raise invalid(
-                "model",
-                name,
-                "sees the tokens that it is to predict, and would learn to copy them: must "
-                "predict each token from those before it, or the data must have other labels",
-            )
+                reason = f"accepts {what}s from 0 to {count - 1}, but the data contains {wrong[0]}"
+                raise setting_error("model", name, reason, "mismatch")
+        sees_labels = self._traits.looks_ahead or not self._traits.shifts
+        if sees_labels and (ids == labels)[is_labelled].all():
+            reason = "can see the tokens that it must predict, and would learn to copy them"
+            fix = "use a causal model, or labels that differ from the input"
+            raise setting_error("model", name, f"{reason}; {fix}", "conflict")
 
     def _terms(self, labels: NDArray[Any]) -> int:
         return int((labels[:, int(self._traits.shifts) :] != IGNORED).sum())

@@ -1,0 +1,90 @@
+"""The settings that all neural networks share. This module does not import PyTorch."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal
+
+import numpy as np
+
+from comlad.config import NEEDS_PYTORCH, is_reference, loaded_function, require
+from comlad.datasets import Arrays, SampleData
+from comlad.errors import ConfigError, ErrorCode
+
+EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
+_METRICS = {"loss", "accuracy", "balanced_accuracy", "perplexity", "r2", "rmse"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NeuralNetwork(SampleData):
+    """The base class of problems that run on PyTorch.
+
+    Args:
+        device: "cpu", "cuda", or "auto" to use a GPU if there is one. Networked and simulated runs
+            are bitwise identical only on the CPU.
+        all_cores: Use all cores for each gradient, which suits a host with a single device.
+            Floating-point rounding then depends on the number of cores.
+        micro_batch: The maximum number of samples per forward pass, in training and evaluation
+            (default: 128, or fewer if the activations would exceed 2^26 values).
+        metric: A custom metric, FILE.py:FUNCTION. It takes the outputs and labels of a held-out
+            batch, and returns a mean or a dictionary of named means. Only the server needs it.
+    """
+
+    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "metric")
+
+    model: str
+    device: Literal["auto", "cpu", "cuda"] = "auto"
+    all_cores: bool = False
+    micro_batch: int | None = None
+    metric: str | None = None
+
+    def __post_init__(self) -> None:
+        SampleData.__post_init__(self)
+        size, metric = self.micro_batch, self.metric
+        require(size is None or size >= 1, "micro_batch", size, "must be at least 1")
+        valid = metric is None or is_reference(metric)
+        require(valid, "metric", metric, "must be FILE.py:FUNCTION")
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        return {
+            name: array.astype(np.float32) if array.dtype == np.float64 else array
+            for name, array in arrays.items()
+        }
+
+    def custom_metrics(self, outputs: Any, labels: Any) -> dict[str, float]:
+        """Evaluate `metric` on a batch; a single number is named after the function."""
+        if (metric := self.metric) is None:
+            return {}
+        try:
+            result = loaded_function(metric)(outputs, labels)
+            named = result if isinstance(result, Mapping) else {metric.rpartition(":")[2]: result}
+            numbers = {str(name): float(value) for name, value in named.items()}
+        except Exception as error:
+            problem = f"failed, or did not return a number or a dictionary of numbers ({error})"
+            raise setting_error("metric", metric, problem, "failed") from error
+        if taken := _METRICS & numbers.keys():
+            problem = f"uses the name of the built-in metric {min(taken)}; rename it"
+            raise setting_error("metric", metric, problem, "conflict")
+        return numbers
+
+
+def setting_error(
+    key: str, value: object, problem: str, code: ErrorCode = "invalid-value"
+) -> ConfigError:
+    """The error for a model, loss or metric that is unusable: "model 'cnn' PROBLEM"."""
+    return ConfigError(f"{key} {value!r} {problem}", key=key, code=code)
+
+
+@contextmanager
+def importing_extra(extra: str) -> Iterator[None]:
+    """Turn a missing optional package into a ConfigError that names the extra to install."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if error.name not in EXTRA_MODULES:
+            raise
+        if error.name == "torch":
+            hint = NEEDS_PYTORCH.replace("[torch]", f"[{extra}]")
+        else:
+            hint = f"needs {error.name}, which is not installed: pip install 'comlad[models]'"
+        raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error

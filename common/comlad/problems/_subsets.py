@@ -1,0 +1,94 @@
+"""The base class of objectives on samples, and the validation of training data.
+
+A device receives its training arrays from the server, so nothing about them can be assumed.
+"""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.config import require
+from comlad.datasets import Arrays
+from comlad.errors import ConfigError, ErrorCode
+from comlad.problems._protocol import Floats, Objective
+
+
+class SampleObjective(Objective):
+    """f_k(x) = s_k Σ_{D_k} loss, for m samples that are sorted by subset.
+
+    Args:
+        shape: The shape of the feature matrix, (m, P).
+        labels: Shape (m,).
+        sizes: The number of samples per subset, shape (N,).
+        scales: s_k, shape (N,); None means N/m for all subsets.
+    """
+
+    def __init__(
+        self, shape: tuple[int, ...], labels: NDArray[Any], sizes: NDArray[Any], scales: Any
+    ) -> None:
+        check_shapes(shape, labels)
+        are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
+        # No size may exceed m: a sum of huge sizes could overflow to m.
+        in_range = are_integers and sizes.min() >= 0 and sizes.max() <= len(labels)
+        if not in_range or sizes.sum() != len(labels):
+            raise array_error("sizes", f"must be non-negative integers that sum to {len(labels)}")
+        if scales is None:
+            scales = np.full(len(sizes), len(sizes) / sizes.sum())
+        elif scales.dtype != np.float64 or scales.shape != sizes.shape or not _is_positive(scales):
+            raise array_error("scales", f"must be {len(sizes)} positive float64 values")
+        self.sizes = sizes.astype(np.intp)
+        self.scales: Floats = scales.astype(np.float64)
+        self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
+        # Multiplying by a scalar is faster, so remember if all scales are equal.
+        self._scale = float(scales[0]) if (scales == scales[0]).all() else None
+
+
+def array_error(name: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
+    return ConfigError(f"the training array {name!r} {problem}", key=name, code=code)
+
+
+def required_arrays(train: Arrays, *names: str) -> list[NDArray[Any]]:
+    for name in names:
+        if name not in train:
+            raise array_error(name, "is missing", "missing")
+    return [train[name] for name in names]
+
+
+def check_shapes(shape: tuple[int, ...], labels: NDArray[Any]) -> None:
+    """Raise ConfigError unless a feature matrix of this shape has one label per row."""
+    if len(shape) != 2 or labels.shape != shape[:1] or 0 in shape:
+        problem = f"has shape {shape} and its labels {labels.shape}; expected (m, Q) and (m,)"
+        raise array_error("features", problem, "mismatch")
+
+
+def check_synthetic(dimension: int, heterogeneity: float, data_seed: int | None) -> None:
+    """Validate the settings that all problems with synthetic data share."""
+    require(1 <= dimension < 2**31, "dimension", dimension, "must be from 1 to 2^31 - 1")
+    valid = 0 <= heterogeneity < np.inf
+    require(valid, "heterogeneity", heterogeneity, "must be finite and at least 0")
+    require((data_seed or 0) >= 0, "data_seed", data_seed, "must be at least 0")
+
+
+def class_count(labels: NDArray[Any], classes: NDArray[Any] | None) -> int:
+    """The number of classes K: the training array `classes`, or the highest label + 1."""
+    if labels.min() < 0:
+        raise array_error("labels", f"must not be negative, but contains {labels.min()}")
+    if classes is None:
+        return int(labels.max()) + 1
+    if classes.shape != (1,) or classes.dtype.kind != "i" or labels.max() >= classes[0]:
+        raise array_error("classes", f"must be one integer above the highest label, {labels.max()}")
+    return int(classes[0])
+
+
+def class_weights(train: Arrays, classes: int) -> Floats | None:
+    """The validated training array `class_weights`, if there is one."""
+    if (weights := train.get("class_weights")) is None:
+        return None
+    if weights.shape != (classes,) or not _is_positive(weights):
+        raise array_error("class_weights", f"must be {classes} positive numbers")
+    return weights.astype(np.float64)
+
+
+def _is_positive(values: NDArray[Any]) -> bool:
+    return bool(((values > 0) & np.isfinite(values)).all())
