@@ -244,5 +244,5 @@ def test_the_ledger_counts_over_restarts_of_device_and_server(tmp_path: Path) ->
         epsilon_of(entry()["mu_squared"] ** 0.5, 1e-5), abs=1e-4
     )
     report(server.out, replay=True)
-    assert "planned were 2 in 4 rounds" in (server.out / "report.txt").read_text()
+    assert "the plan was 2 over 4 rounds" in (server.out / "report.txt").read_text()
     assert "noise is secret" in (server.out / "report.txt").read_text()
