@@ -66,6 +66,10 @@ class LateDevices:
         if not self._devices:
             self._all_told.set()
 
+    def stop_for(self, reason: str) -> None:
+        self._observe({"event": "stopping", "reason": reason})
+        self.stop()
+
     def stop(self) -> None:
         """Make current and future calls of `wait` return."""
         self._stopped.set()

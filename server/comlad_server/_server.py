@@ -139,7 +139,7 @@ async def serve(
             if finished is not None:
                 late = LateDevices(operations.observe)
                 late.answer_on(server, prepared, peers, finished["rounds"])
-                accept_stop(lambda _: late.stop())
+                accept_stop(late.stop_for)
                 operations.restore(RunReader(options.out).read())
                 await server.start()
                 operations.observe_start(address, metrics)

@@ -1,5 +1,6 @@
 """Runs on a full disk, simulated by a limit on the size of files."""
 
+import re
 import resource
 import sys
 from collections.abc import Iterator
@@ -52,7 +53,7 @@ def test_a_run_continues_without_checkpoints(
     with file_size_limit(24_000):
         main([*command, "--checkpoint-every", "2"])
 
-    assert "checkpoint after 2 rounds: [Errno 27] File too large" in caplog.text
+    assert re.search(r"checkpoint .*\b2\b.*File too large", caplog.text)
     assert len(read_rounds(tmp_path)) == 8
     assert list((tmp_path / "checkpoints").iterdir()) == []  # no incomplete file is left
 

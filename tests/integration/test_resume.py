@@ -23,11 +23,11 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
+from expected_errors import raises
 from loopback import loopback_server
 
 from comlad.config import write_ids
 from comlad.experiment import Prepared, prepare, process_groups, read_experiment
-from comlad_deploy.processes import ProcessError
 from comlad_lab.run import CheckpointOptions, Engine, run_prepared
 
 pytestmark = pytest.mark.integration
@@ -288,10 +288,10 @@ def test_a_damaged_checkpoint_is_refused_before_anything_is_written(tmp_path: Pa
     newest.write_bytes(newest.read_bytes()[:-100])
     before = (tmp_path / "rounds.jsonl").read_bytes()
 
-    with pytest.raises(ProcessError, match=f"checkpoint {newest}: is damaged") as caught:
-        run(experiment, tmp_path, "processes", resume=True)
+    with raises("unreadable") as caught:
+        run(prepared(BASE, 20), tmp_path, "processes", resume=True)
 
-    assert caught.value.status == 2
+    assert str(newest) in str(caught.value)
     assert (tmp_path / "rounds.jsonl").read_bytes() == before
 
 

@@ -79,6 +79,6 @@ def test_ends_a_run_only_if_its_processes_need_more_connections(
 
     with loopback_server(SMALL, tmp_path) as server, server.devices([0, 1], [2, 3]):
         assert server.finish()["rounds"] == 10
-    with loopback_server(SMALL, tmp_path) as server, server.devices([0], [1], [2], [3]):
+    with loopback_server(SMALL, tmp_path / "b") as server, server.devices([0], [1], [2], [3]):
         with pytest.raises(RoundError, match=r"^2 devices cannot join, .* allows 2 connections"):
             server.finish()

@@ -18,7 +18,7 @@ import comlad
 NUMPY = {"rounds": 2, "devices": {"count": 3}, "step": {"learning_rate": 0.01}}
 NUMPY["problem"] = {"kind": "quadratic"}
 TORCH = NUMPY | {"problem": {"kind": "torch", "model": "./net.py:net", "data": "digits"}}
-STUDY = {"name": "s", "seeds": 1, "experiment": NUMPY, "axes": {"step.learning_rate": [0.1]}}
+STUDY = {"name": "s", "seeds": 1, "experiment": NUMPY, "axis": {"method": {"a": {}}}}
 VECTORS = np.random.default_rng(0).random((10, 500_000), np.float32)
 
 
@@ -72,7 +72,7 @@ def check(script: str, directory: Path) -> None:
 def test_numpy_calls_work_in_a_forked_child(tmp_path: Path) -> None:
     script = """
 assert_same_after_fork(lambda: comlad.aggregate(VECTORS, "trimmed-mean", f=2))
-assert_same_after_fork(lambda: comlad.attack(VECTORS, "alie", f=2))
+assert_same_after_fork(lambda: comlad.attack(VECTORS, "alie", f=2, z=1.5))
 assert_same_after_fork(lambda: run(NUMPY))
 study = lambda: comlad.study(STUDY, out=str(os.getpid()), jobs=1, progress=False)
 assert_same_after_fork(lambda: study() is not None)
