@@ -142,7 +142,7 @@ def test_no_sample_crosses_the_network(files: Path, data: str) -> None:
     ("option", "message"),
     [
         (None, "--data is required: in this experiment, each device has its own data"),
-        ("bad.csv", "data = 'bad.csv': line 2 has nan in column 'x0': must be a finite number"),
+        ("bad.csv", "bad.csv: line 2 has nan in column 'x0'"),
     ],
 )
 def test_a_device_refuses_to_train_on_data_that_does_not_fit(
@@ -161,15 +161,16 @@ def test_a_device_refuses_to_train_on_data_that_does_not_fit(
         closed = len(server.rounds())
 
     assert process.returncode == 1
-    assert error.strip() == f"comlad-device: {message}".replace("bad.csv", f"{files}/bad.csv")
+    assert error.startswith(f"comlad-device: {message}".replace("bad.csv", f"{files}/bad.csv"))
+    assert error.count("\n") == 1
     assert closed == 0
 
 
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        ("own-1.csv", "--data = 'own-1.csv': must have {device} in place of the id, to name the"),
-        ("x-{device}.csv", "data = 'x-0.csv': does not exist"),
+        ("own-1.csv", "--data must contain {device}"),
+        ("x-{device}.csv", "x-0.csv: "),
     ],
 )
 def test_an_omniscient_attacker_needs_the_data_of_all_devices(

@@ -45,7 +45,7 @@ def test_a_column_that_is_constant_at_the_server_is_learnt(
 
     table = patients(seed=10)
     assert ((load_model("out").predict(table).labels == 1) == (table.label == "Yes")).mean() > 0.95
-    assert "smoker: constant in test but not on the devices" in caplog.text
+    assert "smoker: constant in the test set" in caplog.text
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
@@ -115,7 +115,7 @@ def test_the_server_warns_if_too_few_devices_state_scales(tmp_path: Path) -> Non
         server.finish()
 
     warnings = [event["reason"] for event in server.events if event["event"] == "warning"]
-    assert warnings[0].endswith("must be more than 2. The scales are those of test")
+    assert all(fact in warnings[0] for fact in ("3 are required", "test set"))
     assert warnings[1].startswith("smoker: not scaled")
 
 

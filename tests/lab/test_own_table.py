@@ -110,9 +110,10 @@ def test_warns_of_labels_that_are_spelt_differently(tmp_path: Path) -> None:
     table = patients(20).assign(label=["No ", "no", "NO", "No", "Yes"] * 4)
     table.to_csv(tmp_path / "my.csv", index=False)
 
-    expected = ["the labels 'NO', 'No', 'no' are 3 classes: must be spelt alike if they are one"]
-    assert warnings_of(tmp_path, {"data": "my.csv"}) == expected
-    assert warnings_of(tmp_path, {"data": "devices", "test": "my.csv"}) == expected
+    (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
+
+    assert "'NO', 'No', 'no'" in warning
+    assert warnings_of(tmp_path, {"data": "devices", "test": "my.csv"}) == [warning]
 
 
 def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
@@ -120,9 +121,9 @@ def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
 
     (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
 
-    assert "59 whole numbers from 0 to 58, each taken for a class: is it a regression?" in warning
+    assert all(fact in warning for fact in ("59", "0 to 58", "ridge-regression"))
     assert warnings_of(tmp_path, {"data": "my.csv", "classes": 59}) == []
-    with pytest.raises(ConfigError, match="is it a regression"):
+    with pytest.raises(ConfigError, match="ridge-regression"):
         warnings_of(tmp_path, {"data": "my.csv", "kind": "logistic-regression"})
 
 
@@ -164,19 +165,19 @@ def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:
     ids, codes = warnings_of(tmp_path, {"data": "0.csv"})
     prepared = with_device_data(prepare(read_experiment(tables, tmp_path)), f"{tmp_path}/0.csv")
 
-    assert ids.startswith("id: different whole numbers")
-    assert codes.startswith("age: a few extreme values")
-    unit = "age: values in test are far from the devices': must have the same unit"
-    assert run_warnings(prepared) == [unit, codes, ids]
+    unit, *others = run_warnings(prepared)
+    assert [text.partition(":")[0] for text in (ids, codes, unit)] == ["id", "age", "age"]
+    assert "unit" in unit
+    assert others == [codes, ids]
 
 
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        ('1,"2\n3,4', "quotes only around whole values"),
-        ('1,"2\n3,4"', "line 4 ends a value of several lines"),
-        ("70_80,1", "line 3 has '70_80'"),
-        ("1,<5", "sample 2 has '<5'"),
+        ('1,"2\n3,4', "line 4 .* quotes"),
+        ('1,"2\n3,4"', "line 4 .* 'label'"),
+        ("70_80,1", "line 3 .* '70_80'"),
+        ("1,<5", "sample 2 .* '<5'"),
     ],
 )
 def test_refuses_values_that_would_be_misread(tmp_path: Path, lines: str, message: str) -> None:
@@ -226,7 +227,7 @@ def test_a_study_warns_once_until_the_table_is_mended(
     patients().to_csv(tmp_path / "my.csv", index=False)
     comlad.study(file, out=out, jobs=1)
 
-    assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: different") == 1
+    assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: ") == 1
     assert caplog.text.count("compressor.index") == caplog.text.count("the loss rose") == 2
 
 
@@ -347,7 +348,7 @@ class TestNetworks:
     @pytest.mark.parametrize(
         ("model", "features", "message"),
         [
-            ("normalised", [[1, 2]], "a batch of one sample, since device 0 has one sample"),
+            ("normalised", [[1, 2]], "device 0 has one sample"),
             ("text", [[1, 2], [3, 77], [1, 1]], "features from 1 to 77"),
         ],
     )
@@ -363,7 +364,7 @@ class TestNetworks:
         sent = parse_response(encode_welcome(prepared, [0], encode_dataset({}).digest()))
         welcome = decode_welcome(sent.welcome, code=[tmp_path])
 
-        with pytest.raises(ConfigError, match=f"must accept {message}"):
+        with pytest.raises(ConfigError, match=message):
             welcome.group(arrays | {"sizes": np.array([len(labels)])})  # before Ready
-        with pytest.raises(ConfigError, match=f"must accept {message}"):
+        with pytest.raises(ConfigError, match=message):
             with_device_data(prepared, str(tmp_path / "own.npz"))

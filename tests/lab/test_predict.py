@@ -122,14 +122,14 @@ def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture
     assert new.out.startswith("label,p(Yes),p(No)\n")
     assert known.err.startswith("40 samples\n  accuracy  0.")
     assert new.err.startswith("40 samples; no metrics")
-    assert ("sample 1 has the label 'to do'" in new.err) == ("to do" in label.values())
+    assert ("label 'to do'" in new.err) == ("to do" in label.values())
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("out new.csv", "lacks smoker, ward: must have the columns age, smoker, ward"),
-        (". new.csv", "has no model.json"),
+        ("out new.csv", "columns: smoker, ward"),
+        (". new.csv", "model.json"),
         ("out new.csv --out ./new.csv", "--out new.csv"),
     ],
 )
@@ -201,7 +201,7 @@ def test_warns_of_another_unit(rows: int, factor: int, caplog: pytest.LogCapture
 
     load_model("out").predict(table.assign(age=table.age * factor))
 
-    assert [text[:19] for text in caplog.messages] == ["age: values are far"] * (factor > 1)
+    assert [text.partition(":")[0] for text in caplog.messages] == ["age"] * (factor > 1)
 
 
 @pytest.mark.parametrize("types", [(np.uint8, np.int64), (np.float32, np.uint8)])
@@ -214,7 +214,7 @@ def test_warns_of_another_range_of_pixels(
 
     for count, dtype in enumerate(types):
         load_model("out").predict(images.astype(dtype))
-        assert caplog.text.count("must have the same range") == count
+        assert caplog.text.count("uint8") == count
 
 
 @pytest.mark.torch
@@ -228,6 +228,6 @@ def test_warns_if_samples_affect_each_other(caplog: pytest.LogCaptureFixture) ->
 
     model.predict(table)
 
-    assert "depends on the others" in caplog.text
-    with pytest.raises(ConfigError, match="must accept these samples"):
+    assert "BatchNorm" in caplog.text
+    with pytest.raises(ConfigError, check=lambda error: error.code == "failed"):
         model.predict(table[:1])

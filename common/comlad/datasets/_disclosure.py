@@ -118,7 +118,7 @@ def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
     means, deviations = _open_scales(problem, test)
     constant = names_where(open_columns(problem), deviations == 0)
     warnings = (
-        [f"{constant}: constant in the test set, so not scaled; {_REMEDY}"] if constant else []
+        [f"{constant}: not scaled (constant in the test set); {_REMEDY}"] if constant else []
     )
     return _with_scales(problem, Scales(means, np.where(deviations > 0, deviations, 1))), warnings
 
