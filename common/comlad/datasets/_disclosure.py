@@ -117,9 +117,7 @@ def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
     """Set the scales of the open columns from the server's samples; also return warnings."""
     means, deviations = _open_scales(problem, test)
     constant = names_where(open_columns(problem), deviations == 0)
-    warnings = (
-        [f"{constant}: not scaled (constant in the test set); {_REMEDY}"] if constant else []
-    )
+    warnings = [f"{constant}: not scaled (constant in the test set); {_REMEDY}"] if constant else []
     return _with_scales(problem, Scales(means, np.where(deviations > 0, deviations, 1))), warnings
 
 
