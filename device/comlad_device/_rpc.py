@@ -29,7 +29,7 @@ class TrainStream:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._call: _Call = channel.stream_stream(f"/{_SERVICE}/Train")()
-        # Unlike `self._call.read`, iteration still returns the last messages after a write has failed.
+        # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
         self._ahead: asyncio.Future[bytes] | None = None
         self._status: tuple[grpc.StatusCode, str] | None = None
