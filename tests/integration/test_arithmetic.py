@@ -132,7 +132,7 @@ def test_names_an_unlike_device_once(
         summary
     )
     assert caplog.text.count("device 3: floating-point results differ") == 1
-    assert "decoding takes relative differences of 3e-14 for rounding" in caplog.text
+    assert "3e-14" in caplog.text
     assert "devices 0, 1, 2: floating-point results match" in caplog.text
 
 

@@ -201,7 +201,7 @@ def test_revokes_the_key_for_later_runs(
             assert caught(server.finish()) == [(3, "wrong"), (4, "key")]
 
     assert ("comlad keys DIR --revoke 3" in caplog.text) == (case == "read-only")
-    with loopback_server(HONEST, tmp_path, keys=keys) as later:
+    with loopback_server(HONEST, tmp_path / "later", keys=keys) as later:
         if case in ("revoked", "server dies"):
             assert f"revoked by an audit: {CAUGHT}" in str(later.connect([4]).exception(PATIENCE_S))
             make_keys(keys, 5, groups=groups)  # replaces it

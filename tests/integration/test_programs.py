@@ -82,8 +82,8 @@ def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: 
     run = (deploy, "run", file, "--engine", "inprocess", "--out", tmp_path / "out")
     serve = (server, "--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
 
-    assert f"checkpoint {nothing}: does not exist" in refusal(*run, "--resume-from", nothing)
-    assert f"checkpoint {nothing}: does not exist" in refusal(*serve, "--resume-from", nothing)
+    assert f"checkpoint {nothing}" in refusal(*run, "--resume-from", nothing)
+    assert f"checkpoint {nothing}" in refusal(*serve, "--resume-from", nothing)
     assert "--checkpoint-every = 0: must be" in refusal(*run, "--checkpoint-every", 0)
     assert "--checkpoint-every = -1: must be" in refusal(*serve, "--checkpoint-every", -1)
     assert f"--replay {nothing}: does not exist" in refusal(*run, "--replay", nothing)

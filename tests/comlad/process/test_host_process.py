@@ -101,7 +101,7 @@ assert torch_settings() == before, (torch_settings()[:2], before[:2])
 
 def test_calls_change_no_settings(tmp_path: Path) -> None:
     script = """
-import matplotlib, scipy.stats
+import matplotlib, rich.style, scipy.stats  # importing them has effects of its own
 
 before, style = settings(), dict.copy(matplotlib.rcParams)
 comlad.aggregate(VECTORS, "trimmed-mean", f=2)

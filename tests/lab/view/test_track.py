@@ -136,7 +136,7 @@ def test_does_not_wait_long_for_a_tracker(
 
     run("--track", "mlflow")
 
-    assert "took more than 0.5 s" in caplog.text
+    assert "did not finish within 0.5 s" in caplog.text
 
 
 def test_writes_each_round_once_if_a_resumed_run_repeats_some(
