@@ -9,8 +9,7 @@ from numpy.random import Generator
 import comlad
 from bench.cluster import run
 from bench.page import Cell, Section
-from comlad.audit import Draw, expected_rounds
-from comlad.experiment import Audit
+from comlad.audit import Audit, Draw, expected_rounds
 from comlad.process.allocator import keep_freed_memory
 
 # Nobody attacks, because excluding devices would make the audited run faster.

@@ -94,7 +94,7 @@ def _peer(label: str, address: str) -> Iterator[None]:
     else:
         prepared = prepare(read_experiment(_TABLES))
         command = [sys.executable, str(_PROGRAM), _PEERS[label], address, "--nice"]
-        command += ["--device", str(_HOSTILE), "--largest", str(transport_bound(prepared))]
+        command += ["--device", str(_HOSTILE), "--largest", str(transport_bound(prepared.method))]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         try:
             yield

@@ -84,7 +84,7 @@ def audit_unlike_host(
         for prepared in _experiments(rounds, suite, every):
             verifier = Verifier(prepared)
             scale = verifier.first_scale(initial_state(prepared))
-            bound = 2 * rounding_bound(prepared.objective, prepared.batch)
+            bound = 2 * rounding_bound(prepared.objective, prepared.method.local.minibatches.size)
             counts["experiments"] += 1
             for _ in range(rounds):
                 for case in pickle.load(other.stdout):

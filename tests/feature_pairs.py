@@ -46,13 +46,13 @@ FEATURES = {
     "draco-repetition": ['coding={kind="draco-repetition", load=3}'],
     "minibatches": ["sampling.batch_size=8"],
     "local-steps": ["local={steps=3, learning_rate=0.1}"],
-    "diloco": [_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="diloco"}'],
+    "diloco": [_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="plain"}'],
     "sparseloco": [
-        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="sparse-loco", error=0.9}'),
+        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="ef14", decay=0.9}'),
         *('compressor={kind="top-k", keep=0.05}', _CLIPPED_SENDERS),
     ],
     "round-robin": [
-        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="own-model", error=0.8}'),
+        *(_OPTIMIZER, "sampling.batch_size=8", 'estimator={kind="ef14", decay=0.8, into="model"}'),
         'compressor=[{kind="round-robin", keep=0.25}, {kind="chunk-quantization", bits=2}]',
     ],
     "rand-k": [f"compressor={{{_RAND_K}=0.3}}"],
@@ -117,6 +117,8 @@ def run(features: tuple[str, ...]) -> list[Any] | None:
     recorded = None
     if "missing-replies" in features:
         recorded = [Participation(frozenset(_MISSING.get(round, ()))) for round in range(20)]
+    if _OPTIMIZER in assignments:  # as in the presets
+        assignments.append('attack.replaces="message"')
     try:
         prepared = prepare(read_experiment(with_assignments(BASE, assignments)))
         simulation = Simulation(prepared, per_process=2, participation=recorded)

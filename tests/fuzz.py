@@ -28,7 +28,8 @@ from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 from comlad.compression import ValueType
 from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
-from comlad.experiment import Downlink, Prepared
+from comlad.experiment import Prepared
+from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.session import simulate
 from comlad.v1 import training_pb2 as pb
@@ -171,7 +172,7 @@ class Device:
             except MessageError as error:
                 return str(error)
             if isinstance(plan, Assignment):
-                assert plan.model.shape == (self._prepared.width,)
+                assert plan.model.shape == (self._prepared.method.width,)
                 assert len(plan.tasks) == 2
                 assert (plan.permutation is None) != (plan.subsets is None)
                 assert (plan.last_accepted is None) == (self._base.last_accepted is None)

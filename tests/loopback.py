@@ -18,15 +18,15 @@ from cluster import PATIENCE_S, summary_in
 from uvloop import new_event_loop
 
 from comlad.config import Identity, read_keys
-from comlad.engine import Secrets
+from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.experiment import (
     Command,
     Prepared,
     code_directories,
     prepare,
-    process_groups,
     read_experiment,
+    secrets_of,
 )
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
@@ -139,7 +139,8 @@ class LoopbackServer:
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, Command)
-            client.attack, client.secrets = experiment.attack, Secrets.of(experiment)
+            client.attack, client.target = experiment.attack, experiment.attack_target
+            client.secrets = secrets_of(experiment)
         return client
 
 

@@ -10,22 +10,20 @@ from hypothesis import HealthCheck, settings
 from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context
+from comlad.aggregation import Context, Rows
 from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
 from comlad.engine import (
+    Cohort,
     Outcome,
     Replies,
     RoundPlan,
     ServerState,
     close_round,
     device_messages,
-    initial_state,
-    local_group,
     plan_round,
 )
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, DiLoCo
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
@@ -111,12 +109,7 @@ def small(*assignments: str, **changes: Any) -> Prepared:
 def with_estimator(kind: str) -> dict[str, Any]:
     """The tables that `small` needs for any built-in estimator."""
     common = {"kind": "random-sparsification", "keep": 4, "index": "common"}
-    changes: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": common}
-    if issubclass(ESTIMATORS.builtin[kind], DiLoCo):
-        optimizer = {"kind": "sgd", "learning_rate": 1e-3, "momentum": 0.5, "clip": 1.0}
-        changes["local"] = {"steps": 2, "optimizer": optimizer}
-        del common["index"]
-    return changes
+    return {"estimator": {"kind": kind}, "compressor": common}
 
 
 def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
@@ -144,13 +137,24 @@ def config_error(invalid: Mapping[str, Any]) -> str:
     return str(caught.value)
 
 
+def initial_state(prepared: Prepared) -> ServerState:
+    model = prepared.initial_model()
+    return ServerState(0, model, sent=prepared.method.downlink.start(model, {}))
+
+
 def first_plan(prepared: Prepared) -> RoundPlan:
-    return plan_round(prepared, initial_state(prepared))
+    return plan_round(prepared.method, initial_state(prepared))
+
+
+def replies_to(prepared: Prepared, plan: RoundPlan) -> Replies:
+    """The empty replies to a plan."""
+    cohort = Cohort(plan.round, prepared.method.device_count, plan.participants)
+    return Replies(prepared.method, plan, cohort)
 
 
 def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
     """The payload of every device, in the order of their ids."""
-    group = local_group(prepared)
+    group = prepared.device_group()
     payloads, _ = device_messages(group, plan.assignment_for(group.devices), {})
     sent = tuple(payload for payload in payloads if payload is not None)
     assert len(sent) == len(payloads), "a device sends no reply"
@@ -160,7 +164,7 @@ def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
 def open_inbox(prepared: Prepared) -> tuple[Inbox, RoundPlan, ByteCount]:
     """The inbox of the first round, its plan and its byte count."""
     plan, counted = first_plan(prepared), ByteCount(prepared.experiment.devices.count)
-    return Inbox(Replies(prepared, plan), counted), plan, counted
+    return Inbox(replies_to(prepared, plan), counted), plan, counted
 
 
 def rejections_of(inbox: Inbox, stream: tuple[int, ...], data: bytes) -> list[pb.Rejection]:
@@ -187,9 +191,12 @@ def kept_indices(payload: Payload) -> list[int]:
 
 
 def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
-    """The vectors for the rule by device id; they are taken from the replies."""
-    vectors = replies.take_rows()[:, :] if replies.has_rows else replies.take_vectors()
-    return dict(zip(sorted(replies.accepted), vectors, strict=True))
+    """The vectors for the aggregator by device id; they are taken from the replies."""
+    devices, method = sorted(replies.cohort.accepted), replies.method
+    vectors = replies.collector.take(devices)
+    if isinstance(vectors, list):
+        vectors = Rows(vectors, method.width, method.dtype)[:, :]
+    return dict(zip(devices, vectors, strict=True))
 
 
 def close_with(
@@ -200,13 +207,13 @@ def close_with(
     rejected: int = 0,
     **options: Any,
 ) -> tuple[ServerState, Outcome]:
-    """Close a round with these replies, and so many rejected ones of other devices."""
-    replies = Replies(prepared, plan)
+    """Close a round with these replies, and reject this number of other devices' replies."""
+    replies = replies_to(prepared, plan)
     for device, payload in payloads.items():
         replies.accept(device, payload.value_bytes, payload.index_bytes)
-    for device in replies.missing()[:rejected]:
-        replies.reject(device, "malformed")
-    return close_round(state, replies, **options)
+    for device in sorted(replies.cohort.missing)[:rejected]:
+        replies.cohort.reject(device, "malformed")
+    return close_round(state, replies, prepared.roster().close(replies.cohort), **options)
 
 
 def name_of(table: Mapping[str, Any]) -> str:

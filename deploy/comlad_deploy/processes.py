@@ -16,8 +16,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import require, write_ids
+from comlad.engine import process_groups
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Command, Experiment, Prepared, code_directories, process_groups
+from comlad.experiment import Command, Experiment, Prepared, code_directories
 from comlad.runs import made_no_step
 from comlad_deploy.networks import Network
 from comlad_device import ATTACK_FAILED

@@ -3,10 +3,13 @@
 import logging
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from threadpoolctl import threadpool_limits
 
+from comlad.audit import Auditor
+from comlad.engine import RoundHook
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
 from comlad.prediction import describe_model
@@ -81,17 +84,15 @@ def run_inprocess(
                 closed = simulation.run_round()
                 seconds = time.perf_counter() - round_started
                 record = simulation.record(closed, seconds)
-                if closed.audit is not None:
-                    for finding in write_audit(results.directory, prepared, closed.audit):
-                        logger.warning("%s", finding.sentence)
+                _write_evidence(results.directory, session.hooks)
                 results.add_round(record)
                 watch({"event": "round", **record.progress()})
                 save_checkpoint()
         except RoundError as error:
-            session.failure = str(error)
+            session.failure = error
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
-            session.failure = "interrupted" if interrupted else f"failed: {error}"
+            session.failure = RoundError("interrupted" if interrupted else f"failed: {error}")
             raise
         finally:
             save_checkpoint(at_the_end=True)
@@ -100,13 +101,18 @@ def run_inprocess(
             description = describe_model(prepared, session.recorded_model)
             results.finish(summary, session.recorded_model, prepared.objective, description)
     if session.failure is not None:
-        raise RoundError(session.failure)
+        raise session.failure
     return summary
 
 
 def has_large_device_states(prepared: Prepared) -> bool:
     """Return True if the devices' optimizer states are too large to keep after a run finishes."""
-    experiment = prepared.experiment
-    vectors = experiment.devices.count * experiment.estimator.state_size.device
-    size = vectors * prepared.width * prepared.dtype.itemsize
-    return experiment.local.optimizer is not None and size > _LARGE_STATES_BYTES
+    method = prepared.method
+    size = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
+    return method.state.has_optimizer and size > _LARGE_STATES_BYTES
+
+
+def _write_evidence(directory: Path, hooks: Sequence[RoundHook]) -> None:
+    for auditor in (hook for hook in hooks if isinstance(hook, Auditor)):
+        for finding in write_audit(directory, auditor):
+            logger.warning("%s", finding.sentence)

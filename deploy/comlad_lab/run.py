@@ -12,15 +12,13 @@ from typing import Any, Literal
 
 from comlad.attacks import StatefulAttack
 from comlad.config import error_context, require
-from comlad.engine import local_group
+from comlad.engine import describe_participants, process_groups
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, can_recover_fully, keeps_device_state
+from comlad.estimators import ESTIMATORS
 from comlad.experiment import (
     Prepared,
     describe_filled_in,
-    describe_participants,
     prepare,
-    process_groups,
     read_experiment_file,
     run_warnings,
     with_device_data,
@@ -118,7 +116,7 @@ def run_file(
             )
         with error_context("--replay"):
             attended = participation_in(replay, experiment.devices.count, experiment.rounds)
-        undecoded = undecoded_in(replay, experiment.rounds) if prepared.decoder else None
+        undecoded = undecoded_in(replay, experiment.rounds)
     if report and (engine != "processes" or data is None):
         message = "--report requires --data and --engine processes"
         raise ConfigError(message, key="--report", code="conflict")
@@ -223,7 +221,7 @@ def run_prepared(
         summary = run_until_signal(work)
         _drop_large_states(prepared, directory, summary)
         return summary
-    local_group(prepared)  # rejects `[attack] command` before anything is written
+    prepared.device_group()  # rejects `[attack] command` before anything is written
     checkpoints = None
     if checkpoint_options is not None:
         checkpoints = Checkpoints(directory, prepared, checkpoint_options.every)
@@ -274,9 +272,11 @@ def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     """Warn if a resumed run lacks device state that affects the model."""
     experiment, lost = prepared.experiment, []
     estimator, attack = experiment.estimator, experiment.attack
-    if not can_recover_fully(estimator):
+    if (state := experiment.device_state).has_optimizer:
+        lost.append("[local] optimizer")
+    elif not state.is_recoverable:
         lost.append(f"[estimator] {ESTIMATORS.kind_of(estimator)}")
-    simulates = getattr(attack, "uses_honest_vectors", False) and keeps_device_state(estimator)
+    simulates = getattr(attack, "uses_honest_vectors", False) and state.on_devices
     if experiment.devices.byzantine_count and (simulates or isinstance(attack, StatefulAttack)):
         lost.append("[attack]")
     hint = "to keep that state, start and resume the run with --engine inprocess"

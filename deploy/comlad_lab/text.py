@@ -7,7 +7,7 @@ from textwrap import wrap
 from typing import Any
 
 from comlad.config import write_ids
-from comlad.experiment import SIMULATED
+from comlad.privacy import SIMULATED
 from comlad.runs import BYTE_UNITS, Finding, printable
 
 __all__ = [

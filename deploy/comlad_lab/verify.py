@@ -10,7 +10,7 @@ from random import SystemRandom
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.audit import AuditedReplies, Case, KeptReplies, RoundAudit, Verifier
+from comlad.audit import Auditor, Case, KeptReplies, RoundAudit, Verifier, reassigned
 from comlad.config import error_context, require
 from comlad.engine import ServerState, array_digest, plan_round
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
@@ -107,7 +107,7 @@ def _digest(directory: Path, chain: str) -> str:
 def _check_findings(
     directory: Path, prepared: Prepared, participation: Sequence[Participation]
 ) -> Iterator[str]:
-    verifier, written = Verifier(prepared), read_findings(directory)
+    verifier, written = Verifier(prepared.method), read_findings(directory)
     for round, audit in enumerate(each.audit for each in participation):
         assert audit is not None
         for finding in audit.findings:
@@ -142,10 +142,14 @@ def _check_findings(
 def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
     """Return True if the evidence has the task and the mask that the seed determines."""
     stated, coding = case.assignment, prepared.experiment.coding
-    plan = plan_round(prepared, ServerState(stated.round, stated.model), out=out)
+    sent = prepared.method.downlink.start(stated.model, {})
+    plan = plan_round(prepared.method, ServerState(stated.round, stated.model, sent=sent))
+    if prepared.experiment.reassigns_subsets:
+        plan = reassigned(plan, out, prepared.data.copies)
     own = plan.assignment_for([case.device])
     return (
-        stated.tasks[0] == own.tasks[0]
+        stated.plan_id == own.plan_id
+        and stated.tasks[0] == own.tasks[0]
         and np.array_equal(stated.task_subsets(coding), own.task_subsets(coding))
         and stated.mask_key(0) == own.mask_key(0)
     )
@@ -164,14 +168,15 @@ def _check_rounds(
         simulation = Simulation(prepared, participation=participation)
         hint = "; different hardware or external attacks require [audit] keep_replies = true"
         for each in participation:
-            _compare(simulation.run_round().audit, each, hint)
+            simulation.run_round()
+            _compare(_auditor(simulation.session).audit, each, hint)
         session = simulation.session
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
     else:
         session = Session(prepared)
         drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
         text = "the stored updates reproduce all models bit for bit; "
-        replies, wrong = _repeat_server(directory, prepared, session, participation, set(drawn))
+        replies, wrong = _repeat_server(directory, session, participation, set(drawn))
         text += f"recomputed {replies:,} updates from {len(drawn):,} rounds: "
         text += f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
     _require(model_sha256(session.state.model) == model, "the replay ends with a different model")
@@ -180,7 +185,6 @@ def _check_rounds(
 
 def _repeat_server(
     directory: Path,
-    prepared: Prepared,
     session: Session,
     participation: Sequence[Participation],
     drawn: Collection[int],
@@ -188,25 +192,20 @@ def _repeat_server(
     """Replay all rounds from stored updates; return the numbers of recomputed and wrong updates."""
     findings = [one for each in participation if each.audit for one in each.audit.findings]
     found = {one.device for one in findings if one.out or one.kind == "wrong"}
-    assert session.auditor is not None
-    kept = KeptReplies(prepared, session.auditor)
+    auditor = _auditor(session)
+    kept, auditor.forced = KeptReplies(auditor), ()
     replies = wrong = 0
     for round, each in enumerate(participation):
         opened = session.open_round(each.participants)
-        opened.recovered.update(each.recovered)
-        opened.reject_as(each)
-        opened.samples = each.samples
+        opened.cohort.recovered.update(each.recovered)
+        opened.cohort.samples = each.samples
+        opened.replay(each)
         for device, sent in read_replies(directory, round).items():
-            with suppress(
-                MessageError
-            ):  # rejected in the run, or modified (the digest will differ)
+            with suppress(MessageError):  # rejected in the run, or modified, as its digest shows
                 opened.replies.accept(device, sent.values, sent.indices + sent.before + sent.after)
-        assert isinstance(opened.replies, AuditedReplies)
-        reasons = kept.verify(opened.replies, is_drawn=round in drawn)
-        audit = session.close_round(opened, audited=()).audit
-        _compare(
-            audit, each, "; a file was modified, or this host rounds differently from the server"
-        )
+        reasons = kept.verify(is_drawn=round in drawn)
+        session.close_round(opened)
+        _compare(auditor.audit, each, "; a file was modified, or this host rounds differently")
         for device, reason in reasons.items():
             missed = f"audits missed device {device} in round {round}: {reason}"
             _require(not reason or device in found, missed)
@@ -214,9 +213,12 @@ def _repeat_server(
     return replies, wrong
 
 
-def _compare(audit: RoundAudit | None, recorded: Participation, hint: str) -> None:
+def _auditor(session: Session) -> Auditor:
+    return next(hook for hook in session.hooks if isinstance(hook, Auditor))
+
+
+def _compare(audit: RoundAudit, recorded: Participation, hint: str) -> None:
     """Compare the digests of a replayed round with the record."""
-    assert audit is not None
     assert recorded.audit is not None
     (model, replies), where = audit.digests(), f"round {audit.plan.round}"
     is_same = model == recorded.audit.model_sha256

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
@@ -12,22 +12,23 @@ import grpc.aio
 from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
-from comlad.audit import CommittedStates, StateRequest
+from comlad.audit import CommittedStates, StateRequest, needs_commitments
 from comlad.config import write_ids
 from comlad.datasets import open_columns
 from comlad.engine import (
     Arithmetic,
     Assignment,
+    AttackTarget,
     DeviceGroup,
+    DeviceHook,
     DeviceStates,
     Secrets,
     StateHistory,
     device_messages,
 )
 from comlad.errors import ConfigError, MessageError, Status
-from comlad.experiment import needs_commitments
+from comlad.privacy import NoisyGradients
 from comlad.problems import Arrays
-from comlad.process.allocator import keep_freed_memory
 from comlad.process.grpc_settings import KEEPALIVE_S
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -73,6 +74,7 @@ class Client:
         attack: The attack of the Byzantine devices; None: all devices are honest.
         secrets: Tells an omniscient attacker about the other devices, and which devices are
             Byzantine in which round. None: with an attack, all devices of this process always are.
+        target: The point at which the attack applies.
         keys: Directory with the keys for TLS, read for every connection; None: no TLS.
         connect_timeout_s: Seconds to wait for a server that cannot be reached; None: no limit.
         code: Directories with Python files of the experiment.
@@ -89,6 +91,7 @@ class Client:
     devices: tuple[int, ...] = ()
     attack: Attack | None = None
     secrets: Secrets | None = None
+    target: AttackTarget | None = None
     keys: Path | None = None
     connect_timeout_s: float | None = None
     code: tuple[Path, ...] = ()
@@ -110,6 +113,7 @@ class Client:
     _protected: DeviceGroup | None = None  # kept with its last vectors, which cost nothing again
     _history: StateHistory = field(default_factory=StateHistory)
     _committed: CommittedStates | None = None  # if audits need the estimator states
+    _hooks: Sequence[DeviceHook] = ()
 
     async def run(self) -> int:
         """Train until the run is over; returns its number of rounds.
@@ -224,26 +228,26 @@ class Client:
             self._last_welcome, self._history = run, StateHistory()
             self._own_data = self._arithmetic = self._model = self._protected = None
             self._close_files()
-            commits = welcome.audited and needs_commitments(welcome.estimator)
-            self._committed = CommittedStates() if commits else None
+            commits = welcome.audited and needs_commitments(welcome.device_state)
+            self._committed = CommittedStates(welcome.estimator) if commits else None
+            self._hooks = [self._committed] if self._committed else []
         self.devices, self._token = welcome.devices, welcome.token
         if welcome.local.optimizer is not None:
             welcome.local.optimizer.load()
         threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
-        keep_freed_memory()
         if self._own_data is None:
             self._own_data = OwnData(welcome, self.data, self.attack, reports=self.reports)
         arrays = self._own_data.arrays or await self._fetch_dataset(channel, welcome)
-        group = welcome.group(arrays, self.attack, self.secrets)
+        group = welcome.group(arrays, self.attack, self.secrets, self.target)
         if self.ledger is not None:
             group = self._protected or protected_group(welcome, group, arrays, self.ledger)
             self._protected = group
         claims = self._own_data.claims(welcome, arrays)
-        self._arithmetic = self._arithmetic or welcome.arithmetic(group.objective)
+        self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
-        claims = claims._replace(adds_noise=group.mechanism is not None)
+        claims = claims._replace(adds_noise=isinstance(group.method.local, NoisyGradients))
         if welcome.downlink_bits is not None:
-            self._model = self._model or ModelCopy(welcome, group.objective)
+            self._model = self._model or ModelCopy(welcome, group.method.local.objective)
             claims = claims._replace(model_id=self._model.id)
         await stream.write([encode_ready(*claims)])
         connector.admitted()
@@ -253,12 +257,12 @@ class Client:
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
             self._own_data.encode(welcome)
-            group = welcome.group(self._own_data.arrays, self.attack, self.secrets)
+            group = welcome.group(self._own_data.arrays, self.attack, self.secrets, self.target)
         if not self._has_loaded:
             self._load_history(welcome)
         if self.reports:
             self._reporter = Reporter(welcome, self._own_data.held_out)
-        return RoundDecoder(welcome, group.objective.dtype, self._model), group
+        return RoundDecoder(welcome, group.method.local.objective.dtype, self._model), group
 
     def _load_history(self, welcome: Welcome) -> None:
         """Continue from the states that an earlier process has saved for this run."""
@@ -295,7 +299,8 @@ class Client:
 
         Estimator states that this process lacks, for instance after a restart, are fetched.
         """
-        states, lost = self._history.states_before(assignment, group)
+        asked = assignment, group.devices, group.method.state
+        states, lost = self._history.states_before(*asked)
         if not lost:
             return states
         for slot in lost:
@@ -304,7 +309,7 @@ class Client:
             logger.info("device %d recovers its estimator state from the server", device)
             state = await fetch_estimator_state(channel, self._token, group, assignment, slot)
             self._history.recover(device, assignment.last_accepted[slot], state)
-        return self._history.states_before(assignment, group)[0]
+        return self._history.states_before(*asked)[0]
 
     def _reply(
         self,
@@ -318,11 +323,12 @@ class Client:
         if self._files is not None:
             after = self._files.stored(before, after)
         # Before sending: the server may accept a reply although the write fails here.
-        self._history.add(assignment, group, before, after, checkpoints, payloads=payloads)
+        asked = assignment, group.devices, group.method.state
+        self._history.add(*asked, before, after, checkpoints=checkpoints, payloads=payloads)
         if self._files is not None and after:
             self._files.save(self._history)
-        if self._committed is not None:
-            payloads = self._committed.commit(group, payloads, before, after)
+        for hook in self._hooks:
+            payloads = hook(group.devices, payloads, before, after)
         return reply_messages(assignment, payloads) if any(payloads) else ()
 
 

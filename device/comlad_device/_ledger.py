@@ -20,8 +20,7 @@ from pathlib import Path
 
 from comlad.config import read_fields, require
 from comlad.errors import ConfigError, ErrorCode
-from comlad.experiment import check_guarantee
-from comlad.privacy import epsilon_of, mu_of
+from comlad.privacy import check_guarantee, epsilon_of, mu_of
 
 logger = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ from comlad.config import error_context
 from comlad.datasets import is_on_devices
 from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import NO_REPORTS, SIMULATED, Setup, check_compatibility, check_delta
-from comlad.privacy import noisy_gradients
+from comlad.experiment import Setup, check_compatibility
+from comlad.privacy import NO_REPORTS, SIMULATED, check_delta, noisy_gradients, with_noise
 from comlad.problems import Arrays, Objective
 from comlad.wire import Welcome
 from comlad_device._ledger import Entry, Ledger
@@ -97,7 +97,8 @@ def protected_group(
         logger.warning("%s", warning)
     clips = np.where(arrays["is_empty"], 0, privacy.clip)
     mechanism = _ProtectedMechanism(group, clips, entry.clip * entry.noise, ledger, rounds)
-    return replace(group, objective=_WithoutRecords(group.objective), mechanism=mechanism)
+    sealed = _WithoutRecords(group.method.local.objective)
+    return replace(group, method=with_noise(group.method, mechanism, sealed))
 
 
 def secret_noise(count: int) -> NDArray[np.float64]:
@@ -127,7 +128,7 @@ class _ProtectedMechanism:
         ledger: Ledger,
         rounds: int,
     ) -> None:
-        self._objective, self._devices = group.objective, frozenset(group.devices)
+        self._objective, self._devices = group.method.local.objective, frozenset(group.devices)
         self._clips, self._deviation, self._ledger, self._rounds = clips, deviation, ledger, rounds
         self._request: object = None  # the last one, and its answer
         self._vectors: NDArray[Any] = np.empty(0)

@@ -121,7 +121,7 @@ async def fetch_estimator_state(
         AioRpcError: The server refused.
         MessageError: The state does not match the estimator.
     """
-    estimator, width = group.estimator, group.coding.width(group.objective.dimension)
+    estimator, width = group.method.estimator, group.method.width
     request = pb.FetchEstimatorStateRequest(
         device_id=group.devices[slot], plan_id=assignment.plan_id, token=token
     )
@@ -134,7 +134,7 @@ async def fetch_estimator_state(
             raise RoundClosedError from error
         raise
     try:
-        server_state = decode_estimator_state(data, width, group.dtype)
+        server_state = decode_estimator_state(data, width, group.method.dtype)
         return estimator.recover(server_state, assignment.model)
     except KeyError as error:
         raise MessageError(

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from comlad.attacks import ATTACKS, Attack, UsesHonestVectors
 from comlad.config import error_context, load_parts, with_assignments
-from comlad.engine import Secrets
+from comlad.engine import AttackTarget, Secrets
 from comlad.errors import ConfigError
-from comlad.experiment import Command, read_experiment_file
+from comlad.experiment import Command, read_attack_target, read_experiment_file, secrets_of
 from comlad_device.cli import device_parser, honest_client, run_program
 
 if TYPE_CHECKING:
@@ -24,23 +24,24 @@ def main(arguments: list[str] | None = None) -> None:
 
 def _client(options: argparse.Namespace) -> "Client":
     client = honest_client(options)
-    client.attack, client.secrets = _attack(options)
+    client.attack, client.target, client.secrets = _attack(options)
     return client
 
 
-def _attack(options: argparse.Namespace) -> tuple[Attack, Secrets | None]:
-    """Read the attack, and the experiment's secrets if its file is given."""
+def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, Secrets | None]:
+    """Read the attack and its target, and the experiment's secrets if its file is given."""
     if options.experiment is None:
         if options.attack is None:
             message = "no attack is set: pass --attack KIND or --experiment FILE"
             raise ConfigError(message, key="--attack", code="missing")
         table = with_assignments({"kind": options.attack}, options.set)
         with error_context("--attack"):
+            table, target = read_attack_target(table)
             attack = ATTACKS.read(load_parts(table))
         if isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors:
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
-        return attack, None
+        return attack, target, None
     settings = [] if options.attack is None else [f"attack.kind={options.attack}"]
     for assignment in options.set:
         of_experiment = "." in assignment.partition("=")[0]
@@ -50,7 +51,7 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, Secrets | None]:
     if experiment.attack is None or isinstance(experiment.attack, Command):
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
-    return experiment.attack, Secrets.of(experiment)
+    return experiment.attack, experiment.attack_target, secrets_of(experiment)
 
 
 def _parser() -> argparse.ArgumentParser:

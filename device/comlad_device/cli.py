@@ -23,7 +23,7 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
-from comlad.experiment import NO_REPORTS
+from comlad.privacy import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging

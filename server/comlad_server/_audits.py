@@ -1,4 +1,4 @@
-"""Audit the closed rounds of a networked run: fetch states, compute in a thread, and exclude."""
+"""The audits of a networked run: fetch states, recompute replies in a thread, and save evidence."""
 
 import asyncio
 import math
@@ -9,12 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from numpy.random import Generator, default_rng
+from numpy.random import default_rng
 
-from comlad.audit import Auditor, RoundAudit, StateRequest, unlike_host_risk
+from comlad.audit import Auditor, RoundAudit, StateRequest, arithmetic_risk
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
-from comlad.experiment import Prepared
 from comlad.runs import ByteCount, Direction, Finding
 from comlad.session import ClosedRound
 from comlad.wire import (
@@ -24,26 +23,23 @@ from comlad.wire import (
     decode_estimator_state,
     encode_state_request,
     estimator_state_bound,
+    is_state_chunk,
     parse_state_chunk,
 )
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
+from comlad_server._hooks import ServerHook
 from comlad_server._peers import Call, Peers
 from comlad_server._stream import Stream
 from comlad_server.audit_files import DeviceKey, read_findings, read_key, write_audit
 
-# Audits are computed in a thread if the last ones took longer.
+# Audits move to a thread if the last one took longer than this.
 _LONG_AUDIT_S = 0.005
-
-
-def secret_generator() -> Generator:
-    """A generator from the operating system's random numbers, which no device can predict."""
-    return default_rng(secrets.randbits(128))
 
 
 @dataclass(eq=False, slots=True)
 class _Upload:
-    """A state for which a stream was asked."""
+    """A state that has been requested from a stream."""
 
     stream: Stream
     byte_count: ByteCount
@@ -51,72 +47,64 @@ class _Upload:
     is_complete: bool = False
 
 
-class Audits:
-    """The audits of a server. Devices that the evidence in the run's directory excludes stay out.
-
-    Args:
-        prepared: The experiment.
-        auditor: The session's.
-        connections: The streams of the run.
-        directory: The run's.
-        observe: Called with events.
-        peers: Revokes keys.
-    """
+class Audits(ServerHook):
+    """Drives an `Auditor` over the network. Bans in the run's `directory` survive a restart."""
 
     def __init__(
         self,
-        prepared: Prepared,
         auditor: Auditor,
         connections: Connections,
         directory: Path,
         observe: Observer,
-        *,
         peers: Peers,
     ) -> None:
-        self._prepared, self._auditor, self._connections = prepared, auditor, connections
+        self._auditor, self._method, self._connections = auditor, auditor.method, connections
         self._peers, self._directory, self._observe = peers, directory, observe
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._uploads: dict[StateRequest, _Upload] = {}
-        vectors = prepared.experiment.estimator.state_size.device
-        self._max_bytes = estimator_state_bound(prepared.width, vectors)
-        self._seconds = math.inf  # of the last computation
+        state = self._method.state  # an optimizer also keeps a counter
+        self._max_bytes = estimator_state_bound(
+            self._method.width, state.vectors + state.has_optimizer
+        )
+        self._seconds = math.inf  # the duration of the last computation
         self._heard_at = 0.0  # the time of the last request or chunk
         self._is_stopped = False
+        # Attackers may know the seed, so the draws come from the operating system.
+        auditor.generator = lambda _: default_rng(secrets.randbits(128))
         auditor.restart(findings := read_findings(directory))
-        for finding in findings:  # the server may have died right after it wrote one
+        for finding in findings:  # the server may have died right after writing one
             if finding.out and (key := read_key(directory, finding)):
-                auditor.exclude_with(finding, key.devices)
+                auditor.ban_with(finding, key.devices)
                 self._revoke(finding, key)
-        for device, finding in auditor.out.items():
-            connections.exclude(device, finding.description)
 
-    def note_key(self, devices: Iterable[int], call: Call) -> None:
-        """Keep the key with which devices have joined: all that it names are out together."""
+    def joined(self, devices: Iterable[int], call: Call) -> None:
+        """Remember the devices' certificate: all devices that it names are banned together."""
         if (identity := call.identity) is None:
             return
-        count = self._prepared.experiment.devices.count
+        count = self._method.device_count
         named = frozenset(i for ids in identity.ranges for i in ids[:count] if i < count)
         for device in devices:
             before = self._keys[device].devices if device in self._keys else named
             self._keys[device] = DeviceKey(call.serial_number, before & named)
 
-    def admit(self, claims: ReadyClaims, *, is_alike: bool) -> None:
-        """Raise MessageError for a process whose honest replies could fail an audit."""
+    def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
+        """Refuse a process whose honest replies could fail an audit."""
+        status = Status.FAILED_PRECONDITION
         if not claims.audited:
-            reason = "a device without Ready.audited: must support audits in this run"
-            raise MessageError(reason, Status.FAILED_PRECONDITION)
-        if not is_alike and (risk := unlike_host_risk(self._prepared)):
+            reason = "this run is audited, but the device does not support audits"
+            raise MessageError(reason, status, key="audited", code="missing")
+        if not has_same_arithmetic and (risk := arithmetic_risk(self._method)):
             reason = (
-                f"a host with other last bits: must be like the server for audits, since {risk}"
+                "this host's floating-point results differ from the server's, and audits would "
+                f"accuse it because {risk}; use the same CPU type and library builds as the server"
             )
-            raise MessageError(reason, Status.FAILED_PRECONDITION)
+            raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
-    def request_states(self, closed: ClosedRound) -> None:
-        """Ask the audited devices for the states that are wanted next."""
-        assert closed.audit is not None
+    def closed(self, closed: ClosedRound) -> None:
+        """Request the states that the audit needs next, before devices start the next round."""
         self._uploads, self._heard_at = {}, time.monotonic()
         byte_count = closed.opened.byte_count
-        for request in closed.audit.wanted():
+        for request in self._auditor.audit.wanted():
             if (stream := self._connections.stream_of(device := request.device)) is not None:
                 with suppress(ConnectionError):
                     stream.send(message := encode_state_request(request))
@@ -124,66 +112,61 @@ class Audits:
                     count_state_message(byte_count, Direction.DOWN, stream.devices, device, message)
                     self._uploads[request] = _Upload(stream, byte_count)
 
-    def receive(self, stream: Stream, data: bytes) -> None:
-        """Receive a StateChunk; one that comes too late is dropped.
-
-        Raises:
-            MessageError: No honest device would send it; the stream must be cut off.
-        """
-        chunk = parse_state_chunk(data)
+    def receive(self, stream: Stream, data: bytes) -> bool:
+        """Receive a StateChunk. One that arrives too late is dropped."""
+        if not (self._auditor.has_commitments and is_state_chunk(data)):
+            return False
+        chunk, status = parse_state_chunk(data), Status.RESOURCE_EXHAUSTED
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
         stream.due_chunks -= 1
         if stream.due_chunks < 0:
-            raise MessageError("a StateChunk: must answer a request", Status.RESOURCE_EXHAUSTED)
+            raise MessageError("no state was requested from this stream", status, code="unexpected")
         if upload is None or upload.stream is not stream or upload.is_complete:
-            return
+            return True
         count_state_message(upload.byte_count, Direction.UP, stream.devices, chunk.device_id, data)
         if len(upload.data) + len(chunk.data) > self._max_bytes:
-            reason = f"a longer state: must be at most {self._max_bytes} bytes"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
+            reason = f"the uploaded state exceeds {self._max_bytes} bytes"
+            raise MessageError(reason, status, code="wrong-size")
         upload.data += chunk.data
         upload.is_complete, self._heard_at = chunk.last, time.monotonic()
         self._connections.notify()
+        return True
 
     async def complete(self, closed: ClosedRound) -> None:
-        """Audit a round after `request_states`, and exclude the devices that are caught.
-
-        Raises:
-            OSError: The evidence could not be written.
-        """
-        audit = closed.audit
-        assert audit is not None
+        """Audit the round and ban the devices that fail; raises OSError if the disk is full."""
+        audit = self._auditor.audit
+        if audit.record is not None:
+            return
         while not audit.is_complete:
             states = await self._states(audit)
             if self._seconds > _LONG_AUDIT_S:
                 await asyncio.to_thread(self._compute, audit, states)
             else:
                 self._compute(audit, states)
-            self.request_states(closed)
+            self.closed(closed)
         if audit.state_bytes and closed.state.round == self._auditor.rounds:  # no round is open
             self._connections.count_traffic(closed.opened.byte_count)
         audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered}
-        self._auditor.conclude(audit, {device: self._keys[device].devices for device in audited})
-        # On the disk first: a server that dies from here on finds them when it is resumed.
-        for finding in write_audit(self._directory, self._prepared, audit, self._keys):
+        self._auditor.conclude({device: self._keys[device].devices for device in audited})
+        # Write first, so that a server that dies from here on finds the bans when it resumes.
+        for finding in write_audit(self._directory, self._auditor, self._keys):
             self._announce(finding)
 
     def stop(self) -> None:
-        """Wait for no more states; their devices are not to blame."""
+        """Stop waiting for states, without blaming their devices."""
         self._is_stopped = True
 
     def _announce(self, finding: Finding) -> None:
         fields = {"round": finding.round, "device": finding.device, "out": finding.out}
         self._observe({"event": "caught", **fields, "reason": finding.sentence})
         if finding.out:
-            self._connections.exclude(finding.device, finding.description)
+            self._connections.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
                 self._revoke(finding, key)
 
     def _revoke(self, finding: Finding, key: DeviceKey) -> None:
-        """Revoke a key for a wrong reply; a state that is not sent proves no attack."""
-        table = self._prepared.experiment.audit
-        if table is not None and table.revoke and finding.kind == "wrong":
+        """Revoke a certificate after a wrong reply. A withheld state does not prove an attack."""
+        if self._auditor.settings.revoke and finding.kind == "wrong":
             self._peers.revoke_caught(key.serial_number, finding)
 
     def _compute(self, audit: RoundAudit, states: dict[int, StateVectors | None]) -> None:
@@ -192,18 +175,17 @@ class Audits:
         self._seconds = time.perf_counter() - started
 
     async def _states(self, audit: RoundAudit) -> dict[int, StateVectors | None]:
-        """Wait for the requested states, as `RoundAudit.compute` takes them."""
+        """Wait for the requested states, and return them for `RoundAudit.compute`."""
         if self._uploads:
             await self._wait_for_uploads()
         states = {each.device: self._decode(self._uploads.get(each)) for each in audit.wanted()}
         return {device: state for device, state in states.items() if state or not self._is_stopped}
 
     async def _wait_for_uploads(self) -> None:
-        """Wait as long as a slow honest device needs, which first finishes its next reply."""
-        experiment, connections = self._prepared.experiment, self._connections
-        silence_s = 2 * experiment.devices.deadline_s
-        replies = self._max_bytes / experiment.compressor.max_bytes(self._prepared.width)
-        end = time.monotonic() + silence_s + replies * experiment.devices.deadline_s
+        """Wait as long as a slow honest device needs, which first has to finish its next reply."""
+        connections, deadline_s = self._connections, self._connections.roster.devices.deadline_s
+        replies = self._max_bytes / self._method.compressor.max_bytes(self._method.width)
+        silence_s, end = 2 * deadline_s, time.monotonic() + (2 + replies) * deadline_s
         with suppress(TimeoutError, RoundError):
             while not self._is_stopped and any(
                 each.stream in connections.ready and not each.is_complete
@@ -211,11 +193,11 @@ class Audits:
             ):
                 async with asyncio.timeout(min(end, self._heard_at + silence_s) - time.monotonic()):
                     await connections.wait_for_change()
-        connections.notify()  # the open round must learn of a stop, too
+        connections.notify()  # the open round must learn of a stop too
 
     def _decode(self, upload: _Upload | None) -> StateVectors | None:
         if upload is not None and upload.is_complete:
             with suppress(MessageError):
-                width, dtype = self._prepared.width, self._prepared.dtype
+                width, dtype = self._method.width, self._method.dtype
                 return decode_estimator_state(bytes(upload.data), width, dtype) or None
         return None

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
 
-_FORMAT = 5
+_FORMAT = 6
 _HEADER, _MODEL = "header", "model"
 _DIGEST_BYTES = 32
 _NAME = re.compile(r"round-\d{10}\.npz")

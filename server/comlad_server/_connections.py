@@ -2,21 +2,21 @@
 
 import asyncio
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from comlad.config import Identity
+from comlad.engine import Roster
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
-from comlad.experiment import Devices
 from comlad.runs import ByteCount, ClaimedMetrics, Direction, MessagePart
 from comlad.session import OpenRound
 from comlad.wire import encode_checkpoints, encode_finished
 from comlad_server._device_claims import Claims
 from comlad_server._events import Event, FaultEvents, Observer
+from comlad_server._hooks import ServerHook
 from comlad_server._late_devices import LateDevices
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit, StragglerPolicy
 from comlad_server._link import LinkCounter
-from comlad_server._sent_rounds import SentRounds
 from comlad_server._stream import Stream
 from comlad_server.checkpoints import ServerTotals
 
@@ -29,43 +29,38 @@ _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
 
 
 class Connections:
-    """The streams of all device processes, read by `TrainingService`, and the open round.
+    """The streams of all device processes, and the round that is open on them.
 
     Args:
-        devices: The [devices] table.
-        totals: The totals of the run, to which bytes outside of rounds are added, and strangers:
-            peers that were rejected before they joined.
+        roster: Tells which devices are excluded.
+        totals: Receives the bytes that are sent outside rounds, and the number of strangers, which
+            are peers that were rejected before they joined.
         observe: Called with events.
-        links: The counter of the network interfaces; None: they are not counted.
-        sent_rounds: The count of a protected run.
+        links: Counts the traffic of the network interfaces; None if it is not counted.
     """
 
     def __init__(
         self,
-        devices: Devices,
+        roster: Roster,
         totals: ServerTotals,
         observe: Observer,
         links: LinkCounter | None = None,
-        sent_rounds: SentRounds | None = None,
     ) -> None:
-        self.ready: set[Stream] = set()  # streams that have sent Ready, and are sent rounds
-        self.ready_devices: set[int] = set()  # the ids of the devices on them
-        self.awaited: set[int] = set()  # devices for whose replies the open round waits
+        self.roster = roster
+        self.hooks: Sequence[ServerHook] = ()
+        self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
+        self.ready_devices: set[int] = set()  # the ids of the devices on these streams
+        self.awaited: set[int] = set()  # devices whose replies the open round waits for
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
         self.late = LateDevices(observe)
-        # By device id, why it is out: after an audit, for the whole run; or until it has a new key.
-        self.caught: dict[int, str] = {}
-        self.revoked: dict[int, str] = {}
-        self._device_count = devices.count
         self._totals = totals
         self._observe = observe
         self._fault_events = FaultEvents(observe)
         self._links = links
-        self._sent_rounds = sent_rounds
         self._streams: dict[int, Stream] = {}  # all that have joined, by device
         self._tokens: dict[bytes, Stream] = {}  # the same, by token
-        self._stragglers = StragglerPolicy(devices)
+        self._stragglers = StragglerPolicy(roster.devices)
         self._disconnected: set[int] = set()  # devices that the open round awaited, and that left
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
@@ -80,18 +75,16 @@ class Connections:
     def open(self, opened: OpenRound) -> None:
         """Send a round to the ready streams that take part, and decide which it waits for."""
         self._open, self._broadcast_at = opened, time.perf_counter()
-        for device in self.revoked.keys() - self.caught.keys():
-            opened.replies.exclude(device, self.revoked[device])
         for stream in self._asked(opened):
             self._send_round(stream, opened)
-        connected = self.ready_devices.intersection(opened.replies.missing())
+        connected = self.ready_devices.intersection(opened.cohort.missing)
         self.awaited = self._stragglers.awaited(connected, time.monotonic())
         self._disconnected.clear()
 
     def _send_round(self, stream: Stream, opened: OpenRound) -> None:
         """The stream writes `Broadcast.messages` to gRPC in the background."""
-        if self._sent_rounds is not None:
-            self._sent_rounds.add(stream.devices)
+        for hook in self.hooks:
+            hook.sending_round(stream.devices)
         stream.rejections.round_sent()
         stream.send_round(opened.broadcast, self._byte_count)
 
@@ -110,10 +103,10 @@ class Connections:
                 return
             raise MessageError("no round is open", Status.FAILED_PRECONDITION)
         # Each chunk of a reply counts, but nothing after it.
-        if opened.measures_replies and not opened.replies.all_replied(devices):
+        if opened.is_measured and not opened.cohort.all_replied(devices):
             opened.reply_seconds[devices] = round(time.perf_counter() - self._broadcast_at, 6)
         self._send_rejections(stream, opened, opened.inbox.receive(devices, data))
-        if opened.replies.all_replied(self.awaited):
+        if opened.cohort.all_replied(self.awaited):
             self._changed.set()
 
     def _send_rejections(self, stream: Stream, opened: OpenRound, rejections: list[bytes]) -> None:
@@ -172,11 +165,12 @@ class Connections:
         self._streams.update(dict.fromkeys(stream.devices, stream))
         self._tokens[stream.token] = stream
         for device in stream.devices:
-            self.revoked.pop(device, None)
+            self.roster.readmit(device)
 
     def note_arithmetic(self, event: Event) -> None:
         """Log and record an event of `Fingerprints`, unless it is known from an earlier stream."""
-        if self.claims.set_build(event["devices"], event["build"], event["event"] == "arithmetic_mismatch"):
+        differs = event["event"] == "arithmetic_mismatch"
+        if self.claims.set_build(event["devices"], event["build"], differs):
             self._observe(event)
 
     def set_ready(self, stream: Stream) -> None:
@@ -193,7 +187,7 @@ class Connections:
         if (
             opened is not None
             and stream in self._asked(opened)
-            and not opened.replies.any_replied(stream.devices)
+            and not opened.cohort.any_replied(stream.devices)
         ):
             self._send_round(stream, opened)
         self._changed.set()
@@ -242,8 +236,8 @@ class Connections:
             reason = f"the state of device {device} was sent before: must be fetched once a stream"
             raise MessageError(reason, Status.ALREADY_EXISTS)
         stream.recovered.add(device)
-        self._open.recovered.add(device)
-        event = "recovered" if self._open.can_recover_fully else "lost_state"
+        self._open.cohort.recovered.add(device)
+        event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
         self._observe({"event": event, "round": self._open.plan.round, "device": device})
         return self._open.estimator_states.get(device, {})
 
@@ -316,33 +310,26 @@ class Connections:
 
     @property
     def other_devices(self) -> list[int]:
-        """The ids of all devices that are neither ready nor out."""
-        return sorted(set(range(self._device_count)) - self.ready_devices - self.excluded)
-
-    @property
-    def excluded(self) -> set[int]:
-        """The ids of the devices that are out."""
-        return {*self.caught, *self.revoked}
+        """The ids of all devices that are neither ready nor excluded."""
+        devices = range(self.roster.devices.count)
+        return sorted(set(devices).difference(self.ready_devices, self.roster.excluded))
 
     def stream_of(self, device: int) -> Stream | None:
         """The stream of a device, if it is ready."""
         return self._streams[device] if device in self.ready_devices else None
 
-    def exclude(self, device: int, reason: str) -> None:
-        """Exclude a device from the open round on; a stream ends with the last of its devices."""
-        self.caught[device] = reason
-        if self._open is not None:
-            self._open.replies.exclude(device, reason)
+    def drop_if_banned(self, device: int) -> None:
+        """End the stream of a device if all devices on it are banned."""
         if (stream := self._streams.get(device)) and (refusal := self._refusal(stream)):
             self._dismiss(stream)
             stream.end(refusal)
 
     def _refusal(self, stream: Stream) -> MessageError | None:
-        if not all(device in self.caught for device in stream.devices):
+        banned, first = self.roster.banned, stream.devices[0]
+        if not all(device in banned for device in stream.devices):
             return None
-        first = stream.devices[0]
-        reason = f"excluded by an audit: device {first} was {self.caught[first]}"
-        return MessageError(reason, Status.PERMISSION_DENIED)
+        reason = f"excluded by an audit: device {first} was {banned[first]}"
+        return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
 
     def send_to_all(self, message: bytes) -> None:
         """Send a message before the first round on all streams that have got a Welcome."""
@@ -381,7 +368,7 @@ class Connections:
         await self._changed.wait()
         self._changed.clear()
         if self._stop_reason is not None:
-            raise RoundError(self._stop_reason)
+            raise RoundError(self._stop_reason, code="stopped")
 
     def notify(self) -> None:
         """Let `wait_for_change` return."""

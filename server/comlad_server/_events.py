@@ -61,9 +61,12 @@ class FaultEvents:
         """Emit the open round's faults since the last call."""
         if (number := replies.plan.round) != self._round:
             self._round, self._observed = number, {}
-        for kind, faults in (("rejected", replies.rejected.items()), ("stray", replies.stray)):
+        for kind, faults in (
+            ("rejected", replies.cohort.rejected.items()),
+            ("stray", replies.stray),
+        ):
             for device, reason in islice(faults, self._observed.get(kind, 0), None):
-                if kind == "rejected" and device in replies.excluded:
+                if kind == "rejected" and device in replies.cohort.excluded:
                     continue
                 self._observe({"event": kind, "round": number, "device": device, "reason": reason})
             self._observed[kind] = len(faults)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
+from comlad.coding import DecodableCoding
 from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
 from comlad.engine import Arithmetic, ArithmeticProbe
 from comlad.experiment import Prepared
@@ -22,14 +23,7 @@ class Fingerprints:
     def __init__(self, prepared: Prepared) -> None:
         experiment = prepared.experiment
         self._prepared = prepared
-        self._probe = ArithmeticProbe(
-            experiment.problem,
-            prepared.objective,
-            experiment.coding,
-            experiment.devices.count,
-            prepared.batch,
-            experiment.local.optimizer,
-        )
+        self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)
         self._by_subset: dict[int, asyncio.Task[bytes]] = {}
         self._once_per_build = prepared.objective.dimension >= _LARGE and experiment.audit is None
         self._first_of_build: dict[str, tuple[int, bytes]] = {}  # its subset and fingerprint
@@ -67,8 +61,10 @@ class Fingerprints:
     def _effect(self) -> str:
         """Explain how different floating-point rounding affects this experiment."""
         prepared, text = self._prepared, "the run may not be bitwise reproducible"
-        if prepared.decoder is not None:
-            text += f"; decoding tolerates relative differences up to {prepared.rounding:.0e}"
+        if isinstance(prepared.method.coding, DecodableCoding):
+            text += (
+                f"; decoding tolerates relative differences up to {prepared.method.rounding:.0e}"
+            )
             stages = chain_stages(prepared.experiment.compressor)
             if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
                 text += ", but if rounding changes what the compressor selects, an honest "

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
 from comlad.config import Identity
+from comlad.engine import Devices
 from comlad.errors import MessageError, Status
-from comlad.experiment import Devices
 
 # The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000

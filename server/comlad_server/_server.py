@@ -166,7 +166,7 @@ async def serve(
                     max_connections=max_connections,
                     peers=peers,
                 )
-                service = TrainingService(prepared, run.connections, peers, run.audits)
+                service = TrainingService(prepared, run.connections, peers)
                 service.add_to(server)
                 run.on_scaled += [checkpoints.set_scales, service.announce_scales]
                 accept_stop(run.stop)

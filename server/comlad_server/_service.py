@@ -25,13 +25,11 @@ from comlad.wire import (
     encode_scaled_problem,
     encode_welcome,
     is_report,
-    is_state_chunk,
     parse_join,
     parse_ready,
     parse_report,
     parse_request,
 )
-from comlad_server._audits import Audits
 from comlad_server._connections import Connections
 from comlad_server._fingerprints import Fingerprints
 from comlad_server._limits import CallLimit, PerPeerLock
@@ -55,7 +53,6 @@ class TrainingService:
         prepared: The experiment, whose training data devices can fetch.
         connections: The streams of the run.
         peers: Admits calls.
-        audits: Those of a run with [audit].
     """
 
     def __init__(
@@ -63,13 +60,11 @@ class TrainingService:
         prepared: Prepared,
         connections: Connections,
         peers: Peers,
-        audits: Audits | None = None,
     ) -> None:
         self._prepared = prepared
         self._connections = connections
         self._peers = peers
-        self._audits = audits
-        peers.on_revoked = connections.revoked.__setitem__
+        peers.on_revoked = connections.roster.revoke
         self._weights_by_samples = weights_by_samples(prepared.experiment.problem)
         self._open_columns = len(open_columns(prepared.experiment.problem))
         encode_dataset(prepared.data.train)  # raises an error if it cannot be sent
@@ -157,8 +152,8 @@ class TrainingService:
             return
         stream = self._accept(context, devices, call.identity)
         self._peers.note_join(stream.devices, call)
-        if self._audits is not None:
-            self._audits.note_key(stream.devices, call)
+        for hook in self._connections.hooks:
+            hook.joined(stream.devices, call)
         call.end = partial(self._connections.revoke, stream)
         reader = asyncio.create_task(self._read(stream, context))
         stream.on_end = reader.cancel
@@ -219,37 +214,29 @@ class TrainingService:
         try:
             if isinstance(data := await _read_within(_READY_S, context), bytes):
                 needs_samples = self._weights_by_samples
-                counts = parse_ready(
+                claims = parse_ready(
                     data,
                     len(stream.devices),
                     needs_samples=needs_samples,
                     columns=self._open_columns,
                 )
-                if self._prepared.experiment.privacy is not None and not counts.adds_noise:
-                    reason = "a Ready without adds_noise: devices must follow Welcome.privacy"
-                    raise MessageError(reason, Status.FAILED_PRECONDITION)
-                if event := await self._fingerprints.compare(stream.devices, counts.arithmetic):
+                if event := await self._fingerprints.compare(stream.devices, claims.arithmetic):
                     self._connections.note_arithmetic(event)
-                if self._audits is not None:
-                    is_alike = event is not None and event["event"] == "arithmetic_match"
-                    self._audits.admit(counts, is_alike=is_alike)
-                self._connections.claims.set_counts(stream.devices, counts)
-                stream.set_model(counts.model_id)
+                is_same = event is not None and event["event"] == "arithmetic_match"
+                for hook in self._connections.hooks:
+                    hook.admit(claims, has_same_arithmetic=is_same)
+                self._connections.claims.set_counts(stream.devices, claims)
+                stream.set_model(claims.model_id)
                 self._connections.set_ready(stream)
-                if counts.held_out:
+                if claims.held_out:
                     receive = self._receive_with_reports
-                elif self._prepared.commitment_bytes:
-                    receive = self._receive_with_states
             while (data := await context.read()) is not _END:
-                receive(stream, data)
+                if not any(hook.receive(stream, data) for hook in self._connections.hooks):
+                    receive(stream, data)
                 del data  # so that it is freed before the next one arrives
         except MessageError as error:
             self._connections.cut_off(stream, str(error))
             raise
-
-    def _receive_with_states(self, stream: Stream, data: bytes) -> None:
-        assert self._audits is not None
-        (self._audits if is_state_chunk(data) else self._connections).receive(stream, data)
 
     def _receive_with_reports(self, stream: Stream, data: bytes) -> None:
         if not is_report(data):

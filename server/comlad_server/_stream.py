@@ -100,11 +100,6 @@ class Stream:
         if self.tcp is not None:
             self.tcp.close()
 
-    @property
-    def is_sending_round(self) -> bool:
-        """True while a round is queued or partly sent, and so reads its model."""
-        return self._next is not None or self._current is not None
-
     def _wake_writer(self) -> None:
         if self._writer is None or self._writer.done():
             self._writer = asyncio.create_task(self._write_all())

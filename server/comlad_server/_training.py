@@ -1,8 +1,7 @@
-"""Train for one run: open and close rounds, wait for replies until deadlines, and write results.
+"""The round loop of a networked run: broadcast, wait for replies until the deadline, and record.
 
-`Session.open_round` makes an `OpenRound`: the plan with the model, its `Broadcast`, an `Inbox` and
-empty `Replies`. `Connections` sends the broadcast, and fills the replies through the inbox.
-`Session.close_round` passes them to `close_round` in `comlad.engine`, which applies the rule.
+`Session.open_round` plans a round. `Connections` sends its broadcast and feeds the devices'
+messages to its inbox. `Session.close_round` then aggregates the replies and updates the model.
 """
 
 import asyncio
@@ -11,36 +10,37 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from comlad.audit import Auditor
 from comlad.datasets import open_columns
-from comlad.engine import ReplyCount, first_samples, quorum_shortfall
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.prediction import describe_model
-from comlad.runs import privacy_promise
 from comlad.session import ClosedRound, OpenRound, Session
-from comlad_server._audits import Audits, secret_generator
+from comlad_server._audits import Audits
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
+from comlad_server._hooks import ServerHook
 from comlad_server._link import LinkCounter
 from comlad_server._peers import Peers
+from comlad_server._privacy import PrivacyBookkeeping
 from comlad_server._recorder import CheckpointWriter, Recorder
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results, versions, write_experiment_file
 
 
 class TrainingRun:
-    """Trains with the devices that connect.
+    """Runs an experiment with the devices that connect.
 
     Args:
         prepared: The experiment.
         results: The result files of the run.
         observe: Called with events.
-        links: The counter of the network interfaces; None: they are not counted.
-        transport: How devices are connected, for the summary.
-        checkpoints: The checkpoint files of the run; None: no checkpoints are written.
+        links: Counts the traffic of the network interfaces; None if it is not counted.
+        transport: A description of the connections' security, for the summary.
+        checkpoints: Writes the checkpoints; None if the run has none.
         resumed: The checkpoint from which the run continues.
         max_connections: The number of connections that the server accepts at a time.
-        peers: Revokes the keys of devices that audits catch; None: there are no keys.
+        peers: Revokes certificates; None if the run does not use TLS.
 
     Raises:
         ConfigError: The checkpoint does not fit the experiment.
@@ -61,37 +61,26 @@ class TrainingRun:
     ) -> None:
         self._prepared = prepared
         self._devices = prepared.experiment.devices
-        self._objective = prepared.objective
         self._results = results
         self._observe = observe
-        # Called with the experiment as soon as it has the scales that devices have stated.
+        # Called with the experiment once the devices have reported their feature statistics.
         self.on_scaled: list[Callable[[Prepared], None]] = []
         self._transport = transport
         self._resumed = resumed
         self._weight_warnings: list[str] = []
-        self._weighted = 0  # the number of devices whose samples were known for these
+        self._weighted = 0  # the number of devices that these warnings cover
         self._max_connections = max_connections
         self._session = Session(prepared, None if resumed is None else resumed.snapshot)
         self._totals = ServerTotals(self._devices.count)
         if resumed is not None:
             self._totals.restore(resumed, results.repeated_rounds)
-        # The last round until it is recorded, its seconds of waiting for replies, and of closing.
+        # The last round until it is recorded, with its seconds of waiting and of closing.
         self._closed: tuple[ClosedRound, float, float] | None = None
-        self.connections = Connections(
-            self._devices, self._totals, observe, links, results.sent_rounds
-        )
-        self.audits: Audits | None = None
-        if (auditor := self._session.auditor) is not None:
-            self.audits = Audits(
-                prepared,
-                auditor,
-                self.connections,
-                results.directory,
-                observe,
-                peers=peers or Peers(),
-            )
-        for device in set(self._session.totals.excluded) - self.connections.excluded:
-            self.connections.revoked[device] = "its key was revoked"
+        self._roster = self._session.roster
+        self.connections = Connections(self._roster, self._totals, observe, links)
+        self.connections.hooks = self._hooks = self._create_hooks(peers or Peers())
+        for device in self._roster.last_excluded:  # a device that is not banned was revoked
+            self._roster.revoke(device, "its certificate was revoked")
         self._checkpoints = CheckpointWriter(
             checkpoints, results, self._totals, observe, self.connections.send_checkpoints
         )
@@ -105,10 +94,10 @@ class TrainingRun:
         )
 
     async def run(self) -> dict[str, Any]:
-        """Run all rounds and write the summary, also if the run fails; returns the summary.
+        """Run all rounds and write the summary, even if the run fails, and return it.
 
         Raises:
-            RoundError: The run ended before its last round; says why.
+            RoundError: The run ended before its last round.
         """
         session, connections = self._session, self.connections
         if self._resumed is not None:
@@ -125,27 +114,15 @@ class TrainingRun:
                 self._totals.start_clock()
                 await self._run_rounds()
                 connections.close()
-                await self._record_all()  # here, so that after an error there is a summary
+                await self._record_all()  # inside the try, so that an error still gets a summary
         except RoundError as error:
-            session.failure = str(error)
+            session.failure = error
         except BaseException as error:
-            session.failure = f"failed: {error}"
+            session.failure = RoundError(f"failed: {error}")
             connections.interrupt()
             raise
         finally:
-            if self.audits is not None:
-                self.audits.stop()
-            connections.run_is_over = True
-            connections.close()
-            await self._record_all()
-            seconds = self._totals.seconds
-            await self._checkpoints.write_last(session)
-            summary = session.summary("processes", seconds, versions(), self._totals.strangers)
-            summary |= {"transport": self._transport} | self._totals.summary()
-            if (sent := self._results.sent_rounds) is not None:
-                summary["privacy"] = privacy_promise(self._prepared.experiment, sent.most)
-            description = describe_model(self._prepared, session.recorded_model)
-            self._results.finish(summary, session.recorded_model, self._objective, description)
+            summary = await self._write_results()
         for warning in summary.get("warnings", ()):
             self._observe({"event": "warning", "reason": warning})
         if session.failure is None or not session.is_resumable:
@@ -153,20 +130,20 @@ class TrainingRun:
         else:
             connections.interrupt()
         if session.failure is not None:
-            reason, resumable = session.failure, session.is_resumable
+            reason, resumable = str(session.failure), session.is_resumable
             self._observe({"event": "stopped", "reason": reason, "resumable": resumable})
-            raise RoundError(session.failure)
+            raise session.failure
         return summary
 
     async def _run_rounds(self) -> None:
         """Run all rounds.
 
-        All devices wait from the last reply to the next broadcast. What that does not need is done
-        after it.
+        Devices are idle between the last reply and the next broadcast, so all work that the
+        broadcast does not depend on happens after it.
         """
         session, connections = self._session, self.connections
         while not session.is_over:
-            if self._has_too_few_devices:
+            if not self._can_start:
                 connections.close()
                 await self._record_all()
                 if session.is_over:
@@ -174,10 +151,10 @@ class TrainingRun:
                 await self._wait_for_any_device()
             self._warn_of_weights()
             started = time.perf_counter()
-            is_drawn = self._devices.per_round is not None
-            opened = session.open_round(connections.ready_devices if is_drawn else None)
+            opened = session.open_round(connections.ready_devices)
+            opened.cohort.samples = connections.claims.samples  # devices may still join
             connections.open(opened)
-            await asyncio.sleep(0)  # the broadcasts go out; from here on the devices compute
+            await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
             await self._record()
             if session.is_over:
                 return
@@ -187,44 +164,36 @@ class TrainingRun:
                 return
             replied = time.perf_counter()
             connections.count_traffic()
-            if (claims := connections.claims).samples:
-                opened.samples, opened.held_out = dict(claims.samples), dict(claims.held_out)
-            rng = None if self.audits is None else secret_generator()
-            closed = session.close_round(opened, rng, in_place=not self._is_model_in_use)
-            if self.audits is not None:
-                self.audits.request_states(closed)  # before the devices get the next round
+            opened.cohort.samples = dict(connections.claims.samples)
+            opened.cohort.held_out = dict(connections.claims.held_out)
+            closed = session.close_round(opened)
+            for hook in self._hooks:
+                hook.closed(closed)
             self._closed = closed, replied - started, time.perf_counter() - replied
-            del opened, closed  # they have the round's model
-            if self.audits is not None and session.is_over:  # unless the last audit adds rounds
+            del opened, closed  # they hold the round's model
+            if session.is_over:  # a hook may still add rounds
                 connections.close()
-                await self._record()
+                await self._complete()
             connections.run_is_over = session.is_over
 
     async def _wait_for_replies(self, opened: OpenRound, started: float) -> None:
         """Wait until all awaited devices have replied, or until the deadline.
 
-        If there are too few replies then, wait until there are enough from any devices, for as many
-        more deadlines as [devices] repeats allows, or let the round be skipped. That is never
-        before the deadline: devices whose replies are rejected could else use up all rounds.
-
-        Args:
-            opened: The round.
-            started: When it was opened.
+        If there are too few replies at the deadline, either wait for up to [devices] repeats more
+        deadlines, or let the round be skipped. A round is never skipped before its deadline,
+        because devices that send invalid replies could otherwise use up all rounds.
 
         Raises:
-            RoundError: There are still too few.
+            RoundError: There are still too few replies.
         """
-        connections, replies, devices = self.connections, opened.replies, self._devices
-        number, loop = opened.plan.round, asyncio.get_running_loop()
-        stated = connections.claims.samples  # also of devices that join during the round
+        connections, cohort, devices = self.connections, opened.cohort, self._devices
+        number, loop, roster = opened.plan.round, asyncio.get_running_loop(), self._roster
 
         def has_enough() -> bool:
-            return opened.shortfall(stated) is None or not (
-                devices.skips_rounds or replies.missing()
-            )
+            return not roster.shortfall(cohort) or not (devices.skips_rounds or cohort.missing)
 
         def has_all_awaited() -> bool:
-            return replies.all_replied(connections.awaited) and has_enough()
+            return cohort.all_replied(connections.awaited) and has_enough()
 
         may_close = has_all_awaited
         elapsed = time.perf_counter() - started
@@ -233,28 +202,28 @@ class TrainingRun:
                 async with asyncio.timeout(devices.deadline_s - elapsed) as deadline:
                     while not may_close():
                         await connections.wait_for_change()
-                        # Now, so that a checkpoint is written while the devices compute.
+                        # Do this now, so that a checkpoint is written while the devices compute.
                         await self._recorder.finish_if_evaluated()
                         if self._session.is_over:
                             return
-                        if not connections.ready and opened.shortfall(stated):
+                        if not connections.ready and roster.shortfall(cohort):
                             # Without any connected device the deadline is suspended.
                             deadline.reschedule(None)
                             await self._wait_for_any_device()
                             deadline.reschedule(loop.time() + devices.deadline_s)
             except TimeoutError:
-                if not deadline.expired():  # of an evaluation, or of the disk
+                if not deadline.expired():  # an evaluation or the disk has timed out
                     raise
-                if missing := replies.missing():
+                if missing := sorted(cohort.missing):
                     connections.deadline_missed(missing)
                     self._observe({"event": "late", "round": number, "devices": missing})
-            shortfall = opened.shortfall(stated)
-            if shortfall is None or devices.skips_rounds:
+            too_few = roster.shortfall(cohort)
+            if too_few is None or devices.skips_rounds:
                 return
-            reason = f"round {number}: {shortfall}"
+            reason = f"round {number}: {too_few.reason}"
             # Only missing devices can still reply: a rejected one has no second chance.
-            if devices.too_few == "stop" or not left or not replies.missing():
-                raise RoundError(reason)
+            if devices.too_few == "stop" or not left or not cohort.missing:
+                raise RoundError(reason, code=too_few.code)
             self._observe({"event": "repeated", "round": number, "reason": reason, "left": left})
             await self._wait_for_any_device()
             may_close, elapsed = has_enough, 0.0
@@ -263,12 +232,12 @@ class TrainingRun:
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
         self.connections.stop(reason)
-        if self.audits is not None:
-            self.audits.stop()
+        for hook in self._hooks:
+            hook.stop()
         self._recorder.save_during_evaluation()
 
     async def _wait_for_devices(self) -> None:
-        """Wait for all devices, or until the quorum has been there for a deadline."""
+        """Wait for all devices, or until the quorum has been connected for one deadline."""
         quorum, deadline_s = self._devices.quorum or self._devices.count, self._devices.deadline_s
         loop = asyncio.get_running_loop()
         had_quorum, end = False, loop.time() + deadline_s
@@ -289,69 +258,94 @@ class TrainingRun:
                 end = loop.time() + deadline_s
 
     def _check_room(self, missing: int) -> None:
-        """Raise RoundError if no connection is left for so many missing devices."""
+        """Raise RoundError if no connection is left for the missing devices."""
         if len({stream.peer for stream in self.connections.ready}) >= self._max_connections:
             raise RoundError(
-                f"{missing} devices cannot join, since ulimit -n allows {self._max_connections} "
-                "connections: must be higher, or more devices must share a process"
+                f"{missing} devices cannot join, because ulimit -n allows only "
+                f"{self._max_connections} connections; raise it, or run more devices per process",
+                code="unavailable",
             )
 
     def _set_scales(self) -> None:
-        """Combine the scales that the devices have stated so far, for the whole run."""
+        """Fix the run's feature scales from the statistics that devices have reported so far."""
         self._prepared = with_stated_scales(self._prepared, self.connections.claims.scales)
         for warning in self._prepared.data.warnings:
             self._observe({"event": "warning", "reason": warning})
-        self._session.set_scales(self._prepared)
+        self._session.replace_job(self._prepared)
         write_experiment_file(self._results.directory, self._prepared.experiment)
         for update in self.on_scaled:
             update(self._prepared)
 
+    def _create_hooks(self, peers: Peers) -> list[ServerHook]:
+        """Create the server's counterpart of each feature that needs I/O."""
+        experiment, results = self._prepared.experiment, self._results
+        hooks: list[ServerHook] = [
+            Audits(hook, self.connections, results.directory, self._observe, peers)
+            for hook in self._session.hooks
+            if isinstance(hook, Auditor)
+        ]
+        if (privacy := experiment.privacy) is not None:
+            hooks.append(PrivacyBookkeeping(privacy, experiment.rounds, results.sent_rounds))
+        return hooks
+
     def _warn_of_weights(self) -> None:
-        """Name devices with too many samples, at the start and whenever a new one joins."""
-        stated = self.connections.claims.samples
-        samples = first_samples(self._prepared, self._session.state.samples, stated)
-        if len(samples) > self._weighted:
-            self._weighted, experiment = len(samples), self._prepared.experiment
-            former = self._weight_warnings
-            self._weight_warnings = experiment.weighting(samples).warnings(experiment.aggregator)
+        """Warn about devices with too much weight, at the start and whenever a new one joins."""
+        claimed = self.connections.claims.samples
+        known = len(claimed.keys() | self._roster.samples.keys())
+        if known > self._weighted and (weighting := self._roster.weighting(claimed)):
+            self._weighted, former = known, self._weight_warnings
+            self._weight_warnings = weighting.warnings(self._prepared.experiment.aggregator)
             for warning in self._weight_warnings:
                 if warning not in former:
                     self._observe({"event": "warning", "reason": warning})
 
     @property
-    def _is_model_in_use(self) -> bool:
-        """True while a model is sent to a slow device, or written to a checkpoint."""
-        is_sent = any(stream.is_sending_round for stream in self.connections.ready)
-        return is_sent or self._checkpoints.is_writing
-
-    @property
-    def _has_too_few_devices(self) -> bool:
-        """True if no device is connected or, with `per_round`, too few for the quorum."""
-        if self._devices.per_round is None:
-            return not self.connections.ready
-        out = self.connections.excluded
-        drawn = min(len(self.connections.ready_devices - out), self._devices.per_round)
-        count = ReplyCount(drawn, excluded=len(out), faulty=len(out))
-        return quorum_shortfall(self._prepared, count) is not None
+    def _can_start(self) -> bool:
+        return self._roster.can_start(self.connections.ready_devices)
 
     async def _wait_for_any_device(self) -> None:
-        if self._has_too_few_devices:
+        if not self._can_start:
             await self._record_all()  # the wait may be long
-        while self._has_too_few_devices:
-            if len(self.connections.caught) == self._devices.count:
-                raise RoundError("audits have excluded all devices")
+        while not self._can_start:
+            if len(self._roster.banned) == self._devices.count:
+                raise RoundError("all devices have been banned", code="too-few-replies")
             self._observe({"event": "waiting", "devices": self.connections.other_devices})
             await self.connections.wait_for_change()
 
+    async def _write_results(self) -> dict[str, Any]:
+        """Record the closed rounds, write the last checkpoint, and return the summary."""
+        session, totals = self._session, self._totals
+        for hook in self._hooks:
+            hook.stop()
+        self.connections.run_is_over = True
+        self.connections.close()
+        await self._record_all()
+        seconds = totals.seconds
+        await self._checkpoints.write_last(session)
+        summary = session.summary("processes", seconds, versions(), totals.strangers)
+        summary |= {"transport": self._transport} | totals.summary()
+        for hook in self._hooks:
+            summary |= hook.summary()
+        model, objective = session.recorded_model, self._prepared.objective
+        self._results.finish(summary, model, objective, describe_model(self._prepared, model))
+        return summary
+
     async def _record_all(self) -> None:
-        """Write the records of all closed rounds, also if that means to wait for an evaluation."""
+        """Write the records of all closed rounds, waiting for an evaluation if necessary."""
         await self._record()
         await self._recorder.finish()
 
     async def _record(self) -> None:
-        """Audit and record the last closed round, unless that is done."""
+        """Record the last closed round, unless that has been done."""
+        await self._complete()
         closed, self._closed = self._closed, None
         if closed is not None:
-            if self.audits is not None:
-                await self.audits.complete(closed[0])
             await self._recorder.add(*closed)
+
+    async def _complete(self) -> None:
+        """Let the hooks finish their work on the last closed round."""
+        closed, self._closed = self._closed, None  # if a hook fails, the round is not recorded
+        if closed is not None:
+            for hook in self._hooks:
+                await hook.complete(closed[0])
+            self._closed = closed

@@ -25,7 +25,7 @@ _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
 def transport_options(
     prepared: Prepared, max_connections: int, keepalive_s: float
 ) -> list[tuple[str, int]]:
-    largest = transport_bound(prepared)
+    largest = transport_bound(prepared.method)
     return [
         # A second server must fail to listen on the port, not share it.
         ("grpc.so_reuseport", 0),

@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.audit import Case, RoundAudit, SentReply, Verdict
+from comlad.audit import Auditor, Case, SentReply, Verdict
 from comlad.engine import Assignment, LastAccepted, describe_build
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared
+from comlad.method import Method
 from comlad.rng import device_key
 from comlad.runs import Finding, reading
 from comlad_server._checkpoint_files import replacing, sync_directory
@@ -59,14 +59,13 @@ class DeviceKey(NamedTuple):
 
 def write_audit(
     directory: Path,
-    prepared: Prepared,
-    audit: RoundAudit,
+    auditor: Auditor,
     keys: Mapping[int, DeviceKey] | None = None,
 ) -> tuple[Finding, ...]:
     """Flush the files of a completed audit to disk, and return its findings."""
+    audit, round = auditor.audit, auditor.audit.plan.round
     assert audit.record is not None
-    table, round = prepared.experiment.audit, audit.plan.round
-    if table is not None and table.keep_replies:
+    if auditor.settings.keep_replies:
         arrays: _Arrays = {}
         for device, sent in audit.sent.items():
             arrays |= _reply_arrays(str(device), sent)
@@ -80,7 +79,7 @@ def write_audit(
         if keys and (key := keys.get(finding.device)):
             contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
         if finding.kind == "wrong" and finding.round == round and finding.device in audit.verdicts:
-            contents |= _write_case(file.parent, prepared, *audit.verdicts[finding.device])
+            contents |= _write_case(file.parent, auditor.method, *audit.verdicts[finding.device])
         with replacing(file) as draft:
             draft.write(json.dumps(contents, indent=2).encode() + b"\n")
         for parent in file.parents[1:3]:
@@ -116,7 +115,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
         arrays, accepted = _unpack(data), contents["last_accepted"]
         assignment = Assignment(
             round=finding.round,
-            plan_id=0,
+            plan_id=contents["plan_id"],
             model=arrays["model"],
             permutation=None,
             tasks=np.array([contents["task"]]),
@@ -166,9 +165,9 @@ def last_link(directory: Path) -> bytes:
         return unchained(b"".join(deque(lines, maxlen=1)))[1]
 
 
-def _write_case(folder: Path, prepared: Prepared, case: Case, verdict: Verdict) -> dict[str, Any]:
+def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:
     """Write case.npz, and return the related keys of finding.json."""
-    experiment, plan = prepared.experiment, case.assignment
+    plan = case.assignment
     arrays = {"model": plan.model, **_reply_arrays("sent", case.sent)}
     states = {name: state for name in _STATES if (state := getattr(case, name)) is not None}
     for name, state in states.items():
@@ -179,9 +178,10 @@ def _write_case(folder: Path, prepared: Prepared, case: Case, verdict: Verdict) 
     with replacing(folder / "case.npz") as draft:
         draft.write(data := _pack(arrays))
     return {
+        "plan_id": plan.plan_id,
         "task": int(plan.tasks[0]),
-        "subsets": plan.task_subsets(experiment.coding)[0].tolist(),
-        "random_key": device_key(experiment.seed, case.device).hex(),
+        "subsets": plan.task_subsets(method.coding)[0].tolist(),
+        "random_key": device_key(method.seed, case.device).hex(),
         "mask_key": plan.mask_key(0).hex(),
         "full_round": plan.full_round,
         "last_accepted": plan.last_accepted,

@@ -14,11 +14,17 @@ import numpy as np
 
 from comlad.datasets import open_columns
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, Prepared, python_files, with_earlier_scales
+from comlad.experiment import (
+    Experiment,
+    Prepared,
+    fixed_settings,
+    python_files,
+    with_earlier_scales,
+)
 from comlad.problems import Data
 from comlad.process.signals import POSTPONE_EXIT
 from comlad.runs import ByteCount
-from comlad.session import Snapshot, fixed_settings
+from comlad.session import Snapshot
 from comlad_server._checkpoint_files import (
     checkpoint_path,
     drop_sent_model,
@@ -238,8 +244,8 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
         if header.get("files", {}).get(path_of_code) != text_digest:
             raise ConfigError(f"was written before {path_of_code} changed", code="mismatch")
     snapshot = Snapshot(header["round"], arrays, header["summary"])
-    ledger, closing = snapshot.ledger(), experiment.audit.closing if experiment.audit else 0
-    if snapshot.round > experiment.rounds + closing * len(ledger.findings if ledger else ()):
+    closing = experiment.audit.closing if experiment.audit else 0  # rounds added per finding
+    if snapshot.round > experiment.rounds + closing * len(snapshot.totals().findings):
         raise ConfigError(
             f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}",
             key="rounds",

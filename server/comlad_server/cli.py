@@ -12,17 +12,17 @@ from uvloop import new_event_loop
 
 from comlad.config import OptionParser, add_change_options
 from comlad.datasets import is_on_devices
+from comlad.engine import describe_participants
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
-    SIMULATED,
     Experiment,
     Prepared,
     describe_filled_in,
-    describe_participants,
     prepare,
     read_experiment_file,
     run_warnings,
 )
+from comlad.privacy import SIMULATED
 from comlad.process.allocator import keep_freed_memory, share_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_option, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
@@ -112,7 +112,7 @@ def _set_memory(prepared: Prepared, spool: Path | None) -> None:
             f"cannot write to {spool} ({error})", key="--spool", code="unwritable"
         ) from error
     keep_freed_memory()
-    if prepared.width >= _LARGE:
+    if prepared.method.width >= _LARGE:
         share_freed_memory()
 
 

@@ -23,7 +23,7 @@ from comlad.experiment import Experiment, model_file, write_experiment
 from comlad.problems import Arrays, Objective, Pretrained
 from comlad.runs import RoundRecord
 from comlad_server._checkpoint_files import replacing, save_model
-from comlad_server._sent_rounds import SENT_ROUNDS, SentRounds
+from comlad_server._privacy import SENT_ROUNDS, SentRounds
 from comlad_server.audit_files import chained, last_link, remove_audits
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 from comlad_server.output_directory import EXPORTED, FINAL_FILES, check_no_results

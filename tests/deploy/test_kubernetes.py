@@ -19,7 +19,8 @@ import yaml
 from command_lines import commands_in, unknown_options
 from expected_errors import raises
 
-from comlad.experiment import byzantine_devices, prepare, read_experiment_file
+from comlad.engine import byzantine_devices
+from comlad.experiment import prepare, read_experiment_file
 from comlad.session import simulate
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_lab.cli import main

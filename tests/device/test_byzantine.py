@@ -8,8 +8,9 @@ from expected_errors import raises
 from samples import tables
 
 from comlad.attacks import ALittleIsEnough, InnerProductManipulation, SignFlip
+from comlad.engine import byzantine_devices
 from comlad.errors import ConfigError
-from comlad.experiment import byzantine_devices, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rng import device_key
 from comlad_device._client import Client
 from comlad_device.byzantine import _client, _parser

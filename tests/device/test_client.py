@@ -11,7 +11,7 @@ import pytest
 from reply_samples import messages_to, round_to
 from samples import first_plan, small
 
-from comlad.experiment import Downlink
+from comlad.method import Downlink
 from comlad.session import Session
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (

@@ -8,7 +8,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.errors import ErrorCode
-from comlad.experiment import Privacy
+from comlad.privacy import Privacy
 from comlad_device._ledger import Entry, Ledger
 from comlad_device.cli import main
 

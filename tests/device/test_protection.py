@@ -20,7 +20,8 @@ from scipy.stats import kstest
 from comlad.attacks import ATTACKS
 from comlad.datasets import Data, device_arrays, read_device_samples
 from comlad.errors import ConfigError
-from comlad.experiment import Privacy, prepare, read_experiment
+from comlad.experiment import prepare, read_experiment
+from comlad.privacy import Privacy
 from comlad.problems import RidgeRegression
 from comlad.rng import Purpose, device_generator, device_key
 from comlad.v1 import training_pb2 as pb

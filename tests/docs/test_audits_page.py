@@ -8,8 +8,8 @@ import pytest
 from document_text import code_blocks, files_in
 
 import comlad
+from comlad.audit import Audit
 from comlad.config import write_fields
-from comlad.experiment import Audit
 from comlad_lab.cli import main
 
 PAGE = (Path(__file__).parents[2] / "docs" / "audits.md").read_text("utf-8")

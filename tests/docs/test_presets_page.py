@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from comlad.config import read_fields, write_fields
-from comlad.experiment import Local, prepare, read_experiment, write_experiment
+from comlad.experiment import prepare, read_experiment, write_experiment
+from comlad.method import Local
 from comlad.session import simulate
 
 PAGE = (Path(__file__).parents[2] / "docs" / "presets.md").read_text("utf-8")

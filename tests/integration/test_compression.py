@@ -8,8 +8,8 @@ from loopback import loopback_server, run_on_loopback
 from parity import compare_engines, run_simulated
 from samples import small
 
-from comlad.engine import add_change
 from comlad.experiment import Prepared
+from comlad.method import add_change
 from comlad_device._client import Client
 
 pytestmark = pytest.mark.integration

@@ -17,6 +17,8 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
+from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS
+from comlad_server._sent_rounds import SentRounds
 from loopback import loopback_server
 from parity import compare_engines
 from privacy_trials import private_tables, write_records
@@ -26,7 +28,6 @@ from comlad.datasets import read_device_samples
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, with_device_data
-from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS
 from comlad.privacy import epsilon_of
 from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
@@ -34,7 +35,6 @@ from comlad.wire import encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.report import report
-from comlad_server._sent_rounds import SentRounds
 from comlad_server.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.

@@ -27,7 +27,8 @@ from expected_errors import raises
 from loopback import loopback_server
 
 from comlad.config import write_ids
-from comlad.experiment import Prepared, prepare, process_groups, read_experiment
+from comlad.engine import process_groups
+from comlad.experiment import Prepared, prepare, read_experiment
 from comlad_lab.run import CheckpointOptions, Engine, run_prepared
 
 pytestmark = pytest.mark.integration

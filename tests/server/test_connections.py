@@ -10,8 +10,8 @@ import pytest
 from reply_samples import reply_to
 from samples import small, sparse_payload
 
+from comlad.engine import Devices
 from comlad.errors import MessageError, Status
-from comlad.experiment import Devices
 from comlad.runs import Direction, Layer
 from comlad.session import OpenRound, Session
 from comlad_server._connections import Connections

@@ -10,7 +10,11 @@ from comlad_server._fingerprints import Fingerprints
 
 @pytest.mark.parametrize(
     ("large", "tables", "second"),
-    [(1, {}, None), (1, {"audit": {"per_round": 1}}, "arithmetic_match"), (2**22, {}, "arithmetic_match")],
+    [
+        (1, {}, None),
+        (1, {"audit": {"per_round": 1}}, "arithmetic_match"),
+        (2**22, {}, "arithmetic_match"),
+    ],
 )
 def test_a_large_model_without_audits_takes_one_gradient_for_a_build_that_is_alike(
     large: int, tables: dict[str, Any], second: str | None, monkeypatch: pytest.MonkeyPatch
@@ -25,4 +29,9 @@ def test_a_large_model_without_audits_takes_one_gradient_for_a_build_that_is_ali
         calls = (fingerprints.compare([device], claim) for device, claim in enumerate(claims))
         return [event and event["event"] for event in await asyncio.gather(*calls)]
 
-    assert asyncio.run(join()) == ["arithmetic_match", second, "arithmetic_mismatch", "arithmetic_mismatch"]
+    assert asyncio.run(join()) == [
+        "arithmetic_match",
+        second,
+        "arithmetic_mismatch",
+        "arithmetic_mismatch",
+    ]

@@ -5,8 +5,8 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import Identity
+from comlad.engine import Devices
 from comlad.errors import MessageError, Status
-from comlad.experiment import Devices
 from comlad_server._limits import (
     CallLimit,
     ExponentialBackoff,

@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 from reply_samples import messages_to
 
-from comlad.engine import RoundPlan, SentModel
-from comlad.experiment import Downlink
+from comlad.engine import RoundPlan
+from comlad.method import Downlink, SentModel
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, encode_checkpoints

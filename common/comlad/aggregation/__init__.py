@@ -7,7 +7,7 @@ from comlad.aggregation._bucketing import Bucketing
 from comlad.aggregation._caf import CAF
 from comlad.aggregation._centered_clipping import CenteredClipping
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
-from comlad.aggregation._distances import squared_distances_to
+from comlad.aggregation._distances import NormOverflowError, squared_distances_to
 from comlad.aggregation._faba import FABA
 from comlad.aggregation._geometric_median import GeometricMedian
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
@@ -70,6 +70,7 @@ __all__ = [
     "MoNNA",
     "MultiKrum",
     "NearestNeighborMixing",
+    "NormOverflowError",
     "NormThresholding",
     "Phocas",
     "PreAggregator",

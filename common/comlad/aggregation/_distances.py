@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Matrix, Rows, sum_over_blocks
 from comlad.aggregation._copies import Weights, order_statistic
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache: in values, and in rows and columns.
 _BLOCK = 2**19
@@ -62,14 +62,18 @@ def finite_gram(
     return rows, gram[np.ix_(rows, rows)]
 
 
+class NormOverflowError(ConfigError):
+    """Most vectors are too large to have distances, so there is no honest majority to find."""
+
+    code: ErrorCode = "not-finite"
+
+
 def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> NDArray[np.intp]:
-    """The rows whose squared norms do not overflow; raises ConfigError unless most rows qualify."""
+    """The rows whose squared norms do not overflow; raises NormOverflowError unless most do."""
     rows = np.flatnonzero(gram.diagonal() < _LARGEST_SQUARE)
     kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
     if kept <= n // 2:
-        raise ConfigError(
-            "the squared norms of at least half of the vectors overflow", code="not-finite"
-        )
+        raise NormOverflowError("the squared norms of at least half of the vectors overflow")
     return rows
 
 

@@ -1,36 +1,41 @@
-"""Audits: the server computes random replies again, and excludes devices that sent others.
+"""Audits: the server recomputes random replies, and bans devices whose replies are wrong.
 
-    replies = auditor.replies(plan, state, recovered)    # keeps the bytes of each reply
-    draw = auditor.draw(plan.round, rng)                 # after the last reply
-    audit = auditor.begin(replies, draw.devices(replies.sent, distances), new_state)
+The `Auditor` is a round hook. After each round, the engine's driver completes its pending audit:
+
+    audit = auditor.audit
     while not audit.is_complete:
-        audit.compute(states)                            # those of `audit.wanted()`
-    auditor.conclude(audit)
+        audit.compute(states)    # fetched from the devices, as `audit.wanted()` lists them
+    auditor.conclude()
 
-The idea is that of Gupta and Vaidya, arXiv 1912.09528. See docs/audits.md.
+The idea is due to Gupta and Vaidya, arXiv 1912.09528. See docs/audits.md.
 """
 
-from comlad.audit._auditor import Auditor, Ledger, RoundAudit, StateRequest
-from comlad.audit._commitments import AuditedReplies, CommittedStates, SentReply
+from comlad.audit._auditor import Auditor, RoundAudit, StateRequest, reassigned
+from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
 from comlad.audit._comparison import could_give
 from comlad.audit._draw import Draw, expected_rounds
 from comlad.audit._kept_replies import KeptReplies
-from comlad.audit._verifier import Case, Verdict, Verifier, unlike_host_risk
+from comlad.audit._settings import COMMITMENT_BYTES, MAX_TOLERANCE, Audit, needs_commitments
+from comlad.audit._verifier import Case, Verdict, Verifier, arithmetic_risk
 
 __all__ = [
-    "AuditedReplies",
+    "COMMITMENT_BYTES",
+    "MAX_TOLERANCE",
+    "Audit",
     "Auditor",
     "Case",
     "CommittedStates",
     "Draw",
     "KeptReplies",
-    "Ledger",
+    "RawReplies",
     "RoundAudit",
     "SentReply",
     "StateRequest",
     "Verdict",
     "Verifier",
+    "arithmetic_risk",
     "could_give",
     "expected_rounds",
-    "unlike_host_risk",
+    "needs_commitments",
+    "reassigned",
 ]

@@ -1,74 +1,56 @@
-"""The audits of a run: those of each round, and the devices that are out.
+"""The auditor: a round hook that samples replies, verifies them, and bans devices.
 
-Round t is audited while the devices compute round t + 1. So a wrong reply stays in the model, and
-the reply of its device to round t + 1 is the first that is left out.
+Round t is audited while the devices compute round t + 1. A wrong reply therefore stays in the
+model, and the device's reply to round t + 1 is the first one that is dropped.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
 from numpy.random import Generator
 
-from comlad.audit._commitments import EMPTY_DIGEST, AuditedReplies, SentReply, state_digest
+from comlad.audit._commitments import EMPTY_DIGEST, RawReplies, SentReply, state_digest
 from comlad.audit._comparison import Vector
 from comlad.audit._draw import Draw
+from comlad.audit._settings import Audit, needs_commitments
 from comlad.audit._verifier import Case, Verdict, Verifier
-from comlad.engine import RoundPlan, ServerState, array_digest
+from comlad.compression import Buffer
+from comlad.engine import (
+    Cohort,
+    HookState,
+    Roster,
+    RoundHook,
+    RoundPlan,
+    ServerState,
+    array_digest,
+)
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors
-from comlad.experiment import Prepared
+from comlad.method import Method, model_checksum
 from comlad.rng import Purpose, Stream, device_generator, restart, run_generator
 from comlad.runs import AuditRecord, Finding
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Ledger:
-    """The auditor's state between two rounds.
-
-    Args:
-        scale: S, the largest coordinate of all gradients that it has computed.
-        findings: All failed audits.
-        committed: By device id, the digest of its private state after its last accepted reply; and,
-            if it has lost that state since, of the one that it got in its place.
-        last_model: The model of the last step as it was sent, if that is all of a device's state.
-    """
-
-    scale: float
-    findings: tuple[Finding, ...] = ()
-    committed: Mapping[int, tuple[bytes, ...]] = field(default_factory=dict)
-    last_model: Vector | None = None
-
-    def to_json(self) -> dict[str, Any]:
-        """All but the model as a JSON object."""
-        committed = {str(i): [*map(bytes.hex, each)] for i, each in self.committed.items()}
-        return {"scale": self.scale, "findings": self.findings, "committed": committed}
-
-    @classmethod
-    def from_json(cls, table: Mapping[str, Any], last_model: Vector | None) -> "Ledger":
-        """The ledger that `to_json` wrote."""
-        committed = {int(i): (*map(bytes.fromhex, of),) for i, of in table["committed"].items()}
-        findings = tuple(Finding(*finding) for finding in table["findings"])
-        return cls(table["scale"], findings, committed, last_model)
-
-
 class StateRequest(NamedTuple):
-    """The request for the private state of a device that has this digest."""
+    """A request for the private state of a device, identified by its digest."""
 
     device: int
     digest: bytes
 
 
 class RoundAudit:
-    """The audits of a closed round; `record` is set when the auditor has concluded them.
+    """The audits of a closed round. The auditor sets `record` when it concludes them.
 
     Args:
-        verifier: The run's.
-        plan: The round's.
+        verifier: Recomputes replies.
+        plan: The plan of the round.
         sent: All replies by device id.
-        cases: Those that were drawn.
-        scale: S before the round.
+        cases: The replies that were drawn for an audit.
+        scale: S, the largest gradient coordinate seen before the round.
     """
 
     def __init__(
@@ -97,11 +79,11 @@ class RoundAudit:
         return [request for request in requests if request.digest not in (b"", EMPTY_DIGEST)]
 
     def compute(self, states: Mapping[int, StateVectors | None]) -> None:
-        """Verify the replies; may run in another thread.
+        """Verify the replies. This may run in a different thread.
 
         Args:
-            states: The `wanted` ones by device id; None if a device has failed to send it. The
-                audit of a device that is left out is dropped.
+            states: The `wanted` states by device id; None if a device failed to upload its state.
+                The audit of a device that has no entry is dropped.
         """
         cases, self._pending = self._pending, []
         for case in cases:
@@ -132,144 +114,200 @@ def _request(case: Case) -> StateRequest:
     return StateRequest(case.device, case.sent.before if case.before is None else case.sent.after)
 
 
-class Auditor:
-    """Audits the rounds of a run, one after the other.
+class Auditor(RoundHook):
+    """Audits the rounds of a run.
 
     Args:
-        prepared: An experiment with [audit].
-        state: The server's state before the next round.
-        ledger: That of a run that is resumed.
+        settings: The [audit] table with its defaults.
+        method: The stages whose replies are recomputed.
+        roster: Receives the bans.
+        rounds: T. A late failed audit extends the run.
+        start: The server's state before the next round.
+        saved: The auditor's state in the snapshot from which the run resumes.
+        copies: If given, the subsets of excluded devices are reassigned, except for these.
+
+    Attributes:
+        replies: The replies of the open round.
+        audit: The audits of the last closed round.
+        generator: Returns the generator for a round's draw. The default derives from the seed.
+        forced: Replaces the draw when a recorded run is replayed.
+        findings: All failed audits.
+        scale: S, the largest coordinate of all gradients that the auditor has computed.
+        committed: By device id, the digest of its private state after its last accepted reply,
+            followed by the digest of the replacement if it has lost that state since.
 
     Raises:
-        ConfigError: The replies of this experiment cannot be repeated.
+        ConfigError: The replies of this method cannot be recomputed.
     """
 
+    name = "audit"
+    replies: RawReplies
+    audit: RoundAudit
+
     def __init__(
-        self, prepared: Prepared, state: ServerState, ledger: Ledger | None = None
+        self,
+        settings: Audit,
+        method: Method,
+        roster: Roster,
+        *,
+        rounds: int,
+        start: ServerState,
+        saved: HookState | None = None,
+        copies: Collection[int] | None = None,
     ) -> None:
-        experiment = prepared.experiment
-        assert experiment.audit is not None
-        self._prepared, self._table = prepared, experiment.audit
-        self._verifier = Verifier(prepared)
-        self._key = run_generator(experiment.seed, Stream.AUDIT).bytes(16)
-        self._generator = device_generator(self._key, Purpose.SAMPLING, 0)
-        self.ledger = ledger or Ledger(self._verifier.first_scale(state))
-        self.out: dict[int, Finding] = {}  # by device id
-        self.rounds = experiment.rounds  # with those that follow a late catch
-        self._recorded = len(self.ledger.findings)
-        self.add(self.ledger.findings)
+        self.settings, self.method, self.rounds = settings, method, rounds
+        self._roster, self._copies = roster, copies
+        self.verifier, self.has_commitments = Verifier(method), needs_commitments(method.state)
+        key = run_generator(method.seed, Stream.AUDIT).bytes(16)
+        seeded = device_generator(key, Purpose.SAMPLING, 0)
+        self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
+        self.forced: Collection[int] | None = None
+        values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
+        self.scale: float = values["scale"]
+        self.committed: Mapping[int, tuple[bytes, ...]] = {
+            int(device): tuple(map(bytes.fromhex, digests))
+            for device, digests in values.get("committed", {}).items()
+        }
+        # The model of the last step as it was sent, if that is a device's whole state.
+        self._last_model: Vector | None = arrays.get("last_model")
+        self.findings: list[Finding] = []
+        self.add(Finding(*finding) for finding in values.get("findings", ()))
+        self._recorded = len(self.findings)
 
-    def replies(
-        self, plan: RoundPlan, state: ServerState, recovered: Collection[int]
-    ) -> AuditedReplies:
-        """The replies to a new round, without the devices that are out."""
-        replies = AuditedReplies(self._prepared, plan, state, self.ledger.committed, recovered)
-        for device, finding in self.out.items():
-            replies.exclude(device, finding.description)
-        return replies
+    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+        if self._copies is not None:
+            plan = reassigned(plan, self._roster.last_excluded, self._copies)
+        if plan.sent is not None:  # a device with a corrupted model would look Byzantine
+            plan = replace(plan, checksum=model_checksum(plan.model))
+        committed = self.committed if self.has_commitments else None
+        estimator = self.method.estimator
+        self.replies = RawReplies(estimator, plan, cohort, state.estimator_states, committed)
+        return plan
 
-    def gone(self, round: int) -> set[int]:
-        """The ids of the devices that a server knows to be out when it plans a round."""
-        return {device for device, finding in self.out.items() if finding.round != round - 1}
+    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
+        return self.replies.add(device, values, indices)
 
-    def draw(self, round: int, rng: Generator | None = None) -> Draw:
-        """The draw of a round; without `rng` from the run's seed, so that it repeats."""
-        rng = rng or restart(self._generator, self._key, Purpose.SAMPLING, round)
-        table, findings = self._table, self.ledger.findings
-        if table.alert and round < table.alert + (findings[-1].round + 1 if findings else 0):
-            table = replace(table, per_round=max(table.per_round or 0, 1))
-        return Draw(table, self.rounds - round - 1, rng)
+    def closing(self) -> bool:
+        round, settings = self.replies.plan.round, self.settings
+        alert_start = self.findings[-1].round + 1 if self.findings else 0
+        if settings.alert and round < alert_start + settings.alert:
+            settings = replace(settings, per_round=max(settings.per_round or 0, 1))
+        self._draw = Draw(settings, self.rounds - round - 1, self.generator(round))
+        return self._draw.needs_distances
 
-    def begin(
-        self, replies: AuditedReplies, drawn: Iterable[int], state: ServerState
-    ) -> RoundAudit:
-        """Begin the audits of some devices; `state` is the server's after the round."""
-        cases = [self.case(replies, device) for device in drawn if device in replies.sent]
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        replies, sent = self.replies, self.replies.sent
+        drawn = self._draw.devices(sent, distances) if self.forced is None else self.forced
+        cases = [self.case(device, sent[device]) for device in drawn if device in sent]
         if replies.plan.last_accepted is not None:
-            self._follow_states(replies, state)
-        return RoundAudit(self._verifier, replies.plan, replies.sent, cases, self.ledger.scale)
+            self._follow_states(sent, state)
+        self.audit = RoundAudit(self.verifier, replies.plan, sent, cases, self.scale)
 
-    def conclude(
-        self, audit: RoundAudit, same_key: Mapping[int, Collection[int]] | None = None
-    ) -> AuditRecord:
-        """Add the findings of a complete audit, and set its record.
+    def record(self) -> Mapping[str, Any]:
+        return {"audit": self.audit.record}
+
+    def state(self) -> HookState:
+        committed = {str(i): [*map(bytes.hex, each)] for i, each in self.committed.items()}
+        values = {"scale": self.scale, "findings": [*self.findings], "committed": committed}
+        last_model = self._last_model
+        return HookState(values, {} if last_model is None else {"last_model": last_model})
+
+    def conclude(self, shared_certificates: Mapping[int, Collection[int]] | None = None) -> None:
+        """Add the findings of the completed `audit`, and set its record.
 
         Args:
-            audit: The round's.
-            same_key: By device id, all devices of its key, which are out together.
+            shared_certificates: By device id, all devices that use its certificate. They are banned
+                together.
         """
-        round = audit.plan.round
-        if audit.scale != self.ledger.scale:
-            self.ledger = replace(self.ledger, scale=audit.scale)
+        audit, round = self.audit, self.audit.plan.round
+        self.scale = audit.scale
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
                 self._strike(device, round, "wrong", verdict.reason)
         for device in audit.unanswered:
             self._strike(device, round, "unanswered", "it did not send its estimator state")
-        for finding in self.ledger.findings[self._recorded :]:
-            if finding.out and same_key:
-                self.exclude_with(finding, same_key.get(finding.device, ()))
-        new, self._recorded = self.ledger.findings[self._recorded :], len(self.ledger.findings)
+        for finding in self.findings[self._recorded :]:
+            if finding.out and shared_certificates:
+                self.ban_with(finding, shared_certificates.get(finding.device, ()))
+        new, self._recorded = tuple(self.findings[self._recorded :]), len(self.findings)
         audited = tuple(sorted(audit.verdicts))
         audit.record = AuditRecord(audited, new, audit.state_bytes, *audit.digests())
-        return audit.record
 
     def add(self, findings: Iterable[Finding]) -> None:
-        """Add findings, also of a recorded run; the next record has those that are new."""
+        """Apply findings, which may come from a recorded run. New ones enter the next record."""
         for finding in findings:
-            if finding not in self.ledger.findings:
-                self.ledger = replace(self.ledger, findings=(*self.ledger.findings, finding))
+            if finding not in self.findings:
+                self.findings.append(finding)
             if finding.out:
-                self.out[finding.device] = finding
-            # After a warning, too: else a device could attack at the end and keep its state back.
-            self.rounds = max(self.rounds, finding.round + 1 + self._table.closing)
+                self._roster.ban(finding.device, finding.description, finding.round + 1)
+            # Also after a warning. Otherwise a device could attack late and withhold its state.
+            self.rounds = max(self.rounds, finding.round + 1 + self.settings.closing)
 
-    def exclude_with(self, finding: Finding, devices: Iterable[int]) -> None:
-        """Exclude the other devices of the key of one that is out."""
-        reason = f"it has the same key as device {finding.device}"
-        self.add([Finding(i, finding.round, "key", reason) for i in devices if i not in self.out])
+    def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
+        """Ban the devices that share the certificate of a banned device."""
+        reason, banned = (
+            f"it has the same certificate as device {finding.device}",
+            self._roster.banned,
+        )
+        self.add([Finding(i, finding.round, "key", reason) for i in devices if i not in banned])
 
     def restart(self, findings: Iterable[Finding]) -> None:
-        """Add what a server has found before it restarted, perhaps after its last checkpoint."""
+        """Add a server's findings from before its restart, which may postdate its checkpoint."""
         self.add(findings)
-        if self.ledger.last_model is not None:  # it has forgotten which devices lost that, too
-            lost = dict.fromkeys(self.ledger.committed, (EMPTY_DIGEST,))
-            self.ledger = replace(self.ledger, committed=lost)
+        if self._last_model is not None:  # the server no longer knows which devices lost this model
+            self.committed = dict.fromkeys(self.committed, (EMPTY_DIGEST,))
+
+    def case(self, device: int, sent: SentReply) -> Case:
+        """A reply to the open round, together with the server's knowledge of the device's state."""
+        replies = self.replies
+        assignment = replies.plan.assignment_for([device])
+        case = Case(device, assignment, sent, replies.replicated_state(device))
+        if self._last_model is None or not replies.has_state(device):
+            return case
+        # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.
+        if device in replies.cohort.recovered or EMPTY_DIGEST in self.committed.get(device, ()):
+            with suppress(MessageError):
+                if not self.verifier.read(case).values.any():
+                    return case
+        return replace(case, known={LAST_MODEL: self._last_model})
 
     def _strike(
         self, device: int, round: int, kind: Literal["wrong", "unanswered"], reason: str
     ) -> None:
-        earlier = [finding for finding in self.ledger.findings if finding.device == device]
-        if any(finding.round == round for finding in earlier):  # the round is run again
+        earlier = [finding for finding in self.findings if finding.device == device]
+        if any(finding.round == round for finding in earlier):  # the round is being repeated
             return
         count = 1 + sum(finding.kind == kind for finding in earlier)
-        limit = self._table.strikes if kind == "wrong" else self._table.unanswered
+        limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
         reason += f" ({count} of {limit} times)" if limit > 1 else ""
         self.add([Finding(device, round, kind, reason, count >= limit)])
 
-    def case(self, replies: AuditedReplies, device: int) -> Case:
-        """The reply of a device with what the server knows of its state, before `begin`."""
-        assignment, ledger = replies.plan.assignment_for([device]), self.ledger
-        case = Case(device, assignment, replies.sent[device], replies.replicated_state(device))
-        if ledger.last_model is None or not replies.has_state(device):
-            return case
-        # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.
-        if device in replies.recovered or EMPTY_DIGEST in ledger.committed.get(device, ()):
-            with suppress(MessageError):
-                if not self._verifier.read(case).values.any():
-                    return case
-        return replace(case, known={LAST_MODEL: ledger.last_model})
-
-    def _follow_states(self, replies: AuditedReplies, state: ServerState) -> None:
-        """Note the states from which the devices continue."""
-        prepared, ledger = self._prepared, self.ledger
-        committed, last_model = dict(ledger.committed), ledger.last_model
-        for device in filter(replies.has_state, replies.recovered):
+    def _follow_states(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
+        """Note the state from which each device must continue."""
+        replies, committed = self.replies, dict(self.committed)
+        for device in filter(replies.has_state, replies.cohort.recovered):
             recovered = state_digest(replies.recovered_state(device))
             committed[device] = *committed.get(device, ())[:1], recovered
         for device, accepted in state.last_accepted.items():
             if accepted.next_round == state.round:
-                committed[device] = (replies.sent[device].after,)
-                if prepared.experiment.estimator.uses_last_model and not prepared.commitment_bytes:
-                    last_model = replies.plan.model
-        self.ledger = Ledger(ledger.scale, ledger.findings, committed, last_model)
+                committed[device] = (sent[device].after,)
+                if self.method.estimator.uses_last_model and not self.has_commitments:
+                    self._last_model = replies.plan.model
+        self.committed = committed
+
+
+def reassigned(plan: RoundPlan, excluded: Collection[int], copies: Collection[int]) -> RoundPlan:
+    """The plan in which the remaining devices take turns at the subsets of excluded devices.
+
+    Every subset is skipped equally often. The order is cyclic rather than random, so that a
+    momentum averages it out. Subsets that are `copies` need no substitute.
+    """
+    if not excluded:
+        return plan
+    subsets = np.arange(len(plan.tasks))
+    needed = sorted(set(subsets.tolist()).difference(copies))
+    vacant = set(excluded).intersection(needed)
+    skipped = {needed[(plan.round * len(vacant) + i) % len(needed)] for i in range(len(vacant))}
+    substitutes, taken = sorted(skipped - vacant), sorted(vacant - skipped)
+    subsets[substitutes], subsets[taken] = taken, substitutes
+    return replace(plan, permutation=subsets)

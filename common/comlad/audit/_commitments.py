@@ -1,37 +1,30 @@
-"""The replies of an audited run, and the commitments of devices to their estimator states.
+"""The raw replies of an audited round, and the devices' commitments to their private states.
 
-Only a device has its momenta or errors, its private state. So each reply ends with the SHA-256 of
-that state before and after it, and an audited device sends the state. The first digest must be the
-second one of its last accepted reply: a device could else make up a state that explains any reply.
+A device's private state is the part that the server has no copy of, such as momenta or errors. Each
+reply ends with the SHA-256 of that state before and after the round, and an audited device uploads
+the state. The first digest must equal the second digest of the device's last accepted reply.
+Otherwise a device could invent a state that explains any reply.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import NamedTuple
 
+from comlad.audit._settings import COMMITMENT_BYTES
 from comlad.compression import Buffer, Payload
-from comlad.engine import (
-    NO_STATE,
-    DeviceGroup,
-    DeviceStates,
-    Replies,
-    RoundPlan,
-    ServerState,
-    array_digest,
-)
+from comlad.engine import NO_STATE, Cohort, DeviceStates, RoundPlan, array_digest
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
-from comlad.experiment import COMMITMENT_BYTES, Prepared
 
 EMPTY_DIGEST = sha256().digest()
-# Those before and after two replies: the audit of a round ends before the next round closes.
+# The states before and after two replies. The audit of a round ends before the next round closes.
 _KEPT_STATES = 4
 
 
 class SentReply(NamedTuple):
-    """The bytes of a reply, and the digests of the private state, if the estimator has one."""
+    """The bytes of a reply, and the digests of the device's private state if it has one."""
 
     values: Buffer
     indices: bytes
@@ -39,110 +32,116 @@ class SentReply(NamedTuple):
     after: bytes = b""
 
     def digest(self) -> str:
-        """The SHA-256 of all bytes, in hexadecimal digits."""
+        """The hexadecimal SHA-256 of all bytes."""
         digest = sha256(self.values)
         digest.update(self.indices + self.before + self.after)
         return digest.hexdigest()
 
 
-class AuditedReplies(Replies):
-    """The replies to a round, with their bytes.
+@dataclass(eq=False)
+class RawReplies:
+    """The bytes of a round's replies, including the rejected ones.
 
     Args:
-        prepared: The experiment.
-        plan: The round's.
-        state: The server's state before the round.
-        committed: By device id, the digests of the states from which it may continue.
-        recovered: The devices that fetched a lost state in this round; may still grow.
+        estimator: The estimator of the run.
+        plan: The plan of the round.
+        cohort: The devices of the round.
+        states: The server's estimator states before the round.
+        committed: The digests of the states from which each device may continue; None if replies
+            carry no commitments.
     """
 
-    def __init__(
-        self,
-        prepared: Prepared,
-        plan: RoundPlan,
-        state: ServerState,
-        committed: Mapping[int, Sequence[bytes]],
-        recovered: Collection[int],
-    ) -> None:
-        super().__init__(prepared, plan)
-        self.sent: dict[int, SentReply] = {}  # also the rejected ones
-        self.recovered = recovered
-        self._states, self._committed = state.estimator_states, committed
+    estimator: Estimator
+    plan: RoundPlan
+    cohort: Cohort
+    states: Mapping[int, StateVectors]
+    committed: Mapping[int, Sequence[bytes]] | None
+    _sent: dict[int, SentReply] = field(default_factory=dict)
 
-    def accept(self, device: int, value_bytes: Buffer, index_bytes: bytes) -> None:
-        if device in self._missing:
-            digests: tuple[bytes, ...] = ()
-            if self.prepared.commitment_bytes:
-                digests = self._read_commitment(device, index_bytes[-COMMITMENT_BYTES:])
-                index_bytes = index_bytes[:-COMMITMENT_BYTES]
-            self.sent[device] = SentReply(value_bytes, index_bytes, *digests)
-        super().accept(device, value_bytes, index_bytes)
+    @property
+    def sent(self) -> dict[int, SentReply]:
+        """The replies of all devices that are not excluded."""
+        return {i: reply for i, reply in self._sent.items() if i not in self.cohort.excluded}
 
-    def exclude(self, device: int, reason: str) -> None:
-        self.sent.pop(device, None)
-        super().exclude(device, reason)
+    def add(self, device: int, values: Buffer, indices: bytes) -> bytes:
+        """Keep a reply, and return its index bytes without the commitment.
+
+        Raises:
+            MessageError: The commitment is missing, or does not continue from a known state.
+        """
+        digests: tuple[bytes, ...] = ()
+        if self.committed is not None:
+            allowed = self.committed.get(device, ())
+            digests = self._read_commitment(device, indices[-COMMITMENT_BYTES:], allowed)
+            indices = indices[:-COMMITMENT_BYTES]
+        self._sent[device] = SentReply(values, indices, *digests)
+        return indices
 
     def has_state(self, device: int) -> bool:
-        """Check that a device continues from the state after an earlier reply."""
+        """Return True if a device continues from the state after an earlier reply."""
         accepted = self.plan.last_accepted
         return accepted is not None and accepted[device].next_round > 0
 
     def replicated_state(self, device: int) -> StateVectors:
-        """The part of a device's state before the round of which the server has a copy."""
-        names = self.prepared.experiment.estimator.replicated if self.has_state(device) else ()
-        return {name: self._states[device][name] for name in names}
+        """The server's copy of a part of a device's state before the round."""
+        names = self.estimator.replicated if self.has_state(device) else ()
+        return {name: self.states[device][name] for name in names}
 
     def recovered_state(self, device: int) -> StateVectors:
         """The private state that replaces a lost one in this round."""
-        estimator = self.prepared.experiment.estimator
-        state = estimator.recover(self._states.get(device, {}), self.plan.model)
-        return private_state(estimator, state)
+        state = self.estimator.recover(self.states.get(device, {}), self.plan.model)
+        return private_state(self.estimator, state)
 
-    def _read_commitment(self, device: int, data: bytes) -> tuple[bytes, bytes]:
+    def _read_commitment(
+        self, device: int, data: bytes, allowed: Sequence[bytes]
+    ) -> tuple[bytes, bytes]:
         if len(data) < COMMITMENT_BYTES:
-            raise MessageError(f"a commitment of {len(data)} bytes: must be {COMMITMENT_BYTES}")
+            reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
+            raise MessageError(reason, key="indices", code="wrong-size")
         before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
         if not self.has_state(device):
             is_known = before == EMPTY_DIGEST
         else:
-            is_known = before in self._committed.get(device, ()) or (
-                device in self.recovered and before == state_digest(self.recovered_state(device))
+            is_known = before in allowed or (
+                device in self.cohort.recovered
+                and before == state_digest(self.recovered_state(device))
             )
-        if not is_known:  # no proof of an attack: restarts of both ends can cause it
-            reason = "a reply from an unknown estimator state: must be the committed one"
-            raise MessageError(reason, Status.ABORTED)
+        if not is_known:  # no proof of an attack: a restart of both ends can cause it
+            reason = "the reply does not start from the state that the device committed to"
+            raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
         return before, after
 
 
 class CommittedStates:
-    """The private states to which the devices of a process have committed in their last replies."""
+    """The `DeviceHook` of audits: commits to private states, and keeps them for the auditor."""
 
-    def __init__(self) -> None:
+    def __init__(self, estimator: Estimator) -> None:
+        self._estimator = estimator
         self._kept = defaultdict[int, deque[tuple[bytes, StateVectors]]](
             lambda: deque(maxlen=_KEPT_STATES)
         )
 
-    def commit(
+    def __call__(
         self,
-        group: DeviceGroup,
+        devices: Sequence[int],
         payloads: Sequence[Payload | None],
         before: DeviceStates,
         after: DeviceStates,
     ) -> list[Payload | None]:
-        """Append the commitments to the payloads of `device_messages`, and keep the states."""
+        """Append the commitments to the payloads."""
         committed = list(payloads)
-        for slot, (device, payload) in enumerate(zip(group.devices, payloads, strict=True)):
+        for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
             if payload is not None:
-                old, new = (self._keep(group.estimator, device, each) for each in (before, after))
+                old, new = (self._keep(device, states) for states in (before, after))
                 committed[slot] = replace(payload, index_bytes=payload.index_bytes + old + new)
         return committed
 
     def find(self, device: int, digest: bytes) -> StateVectors | None:
-        """The private state with a digest; None if it is not kept."""
+        """The private state with this digest; None if it is no longer kept."""
         return dict(self._kept.get(device, ())).get(digest)
 
-    def _keep(self, estimator: Estimator, device: int, states: DeviceStates) -> bytes:
-        state = private_state(estimator, states.get(device, NO_STATE).estimator)
+    def _keep(self, device: int, states: DeviceStates) -> bytes:
+        state = private_state(self._estimator, states.get(device, NO_STATE).estimator)
         kept = self._kept[device]
         digest, last = kept[-1] if kept else (EMPTY_DIGEST, {})
         if state.keys() != last.keys() or any(state[name] is not last[name] for name in state):
@@ -152,11 +151,11 @@ class CommittedStates:
 
 
 def private_state(estimator: Estimator, state: StateVectors) -> StateVectors:
-    """The vectors of a device's state of which the server has no copy."""
+    """The vectors of a device's state that the server has no copy of."""
     return {name: vector for name, vector in state.items() if name not in estimator.replicated}
 
 
 def state_digest(state: StateVectors) -> bytes:
-    """The SHA-256 of the SHA-256 of each name and of its vector, in the order of the names."""
+    """The SHA-256 over the SHA-256 of each name and of its vector, in order of name."""
     parts = (sha256(name.encode()).digest() + array_digest(state[name]) for name in sorted(state))
     return sha256(b"".join(parts)).digest()

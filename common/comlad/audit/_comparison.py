@@ -1,9 +1,9 @@
-"""Compare a payload with the honest vector, of which each coordinate is known up to rounding.
+"""Compare a payload with an honest vector that is known only up to floating-point rounding.
 
-A last bit can change a choice of a compressor: another coordinate in top-k, another level. But with
-the device's random draws, and the scales that it sent, each value is a monotone function of its
-coordinate. So it must lie between the results for both ends of the coordinate's interval. Every
-vector within the intervals passes this test, however wide they are.
+Rounding can change a compressor's decision, such as a coordinate in top-k or a quantization level.
+However, given the device's random draws and the scales that it sent, each value is a monotone
+function of its coordinate. It must therefore lie between the results for the two ends of that
+coordinate's interval. Every vector within the intervals passes this test.
 """
 
 from collections.abc import Callable
@@ -48,14 +48,14 @@ def could_give(
     sent: Payload,
     draws: Callable[[], Draws],
 ) -> bool:
-    """Check that a payload may be the compression of a vector near this one.
+    """Return True if a payload can be the compression of a vector close to `vector`.
 
     Args:
-        compressor: The device's in this round.
-        vector: What the server would compress in its place, shape (Q,).
-        tolerance: The most that a coordinate may differ; a number, or shape (Q,).
-        sent: As `read` returns it, with finite values.
-        draws: Returns the device's random draws, each time from their start.
+        compressor: The compressor that the device must use in this round.
+        vector: The honest vector as the server computed it, shape (Q,).
+        tolerance: The largest allowed difference in a coordinate; a number, or shape (Q,).
+        sent: The decoded reply, with finite values.
+        draws: Returns the device's random draws, restarted in every call.
     """
     if not is_built_in(compressor):
         return _search(compressor, vector, float(np.max(tolerance)), sent, draws)
@@ -92,12 +92,12 @@ def could_give(
 
 
 def is_built_in(compressor: Compressor) -> bool:
-    """Check that all stages are comlad's own, for which the comparison is exact."""
+    """Return True if all stages are built in, in which case the comparison is exact."""
     return set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values())
 
 
 def dense(payload: Payload, like: Vector) -> Vector:
-    """The vector of a payload, with the shape and type of another."""
+    """Expand a payload to the shape and type of `like`."""
     vector = np.empty_like(like)
     payload.write_to(vector)
     return vector
@@ -126,7 +126,7 @@ def _quantized(
     scales: Vector,
     rng: Generator,
 ) -> tuple[_Intervals, _Intervals]:
-    """The intervals of a quantizer's scales, and of its values if it has the sent scales."""
+    """The intervals of a quantizer's scales, and of its values given the sent scales."""
     uniforms, magnitudes, scale = rng.random(ends.shape[1]), _magnitudes(ends), scales[0]
     if isinstance(stage, StochasticQuantization):
         low, high = scales
@@ -145,9 +145,9 @@ def _quantized(
 
 
 def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bool:
-    """Check the signs, the scales of each chunk, and the levels that follow from these."""
+    """Check the signs, the scales of each chunk, and the resulting levels."""
     count, levels = ends.shape[1], np.abs(sent.values)
-    # It computes in float32, and cuts its scales to 8 significant bits.
+    # The quantizer computes in float32, and truncates its scales to 8 significant bits.
     ends = ends + _OUTWARD * ((stage.chunk + _OWN_ROUNDING) * 2.0**-23 * np.abs(ends) + 2.0**-120)
     cut = np.array([[1 - 2.0**-7], [1]])
     if ((sent.values > 0) & (ends[1] < 0) | (sent.values < 0) & (ends[0] > 0)).any():
@@ -171,7 +171,7 @@ def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bo
 
 
 def _group_means(ends: _Intervals, groups: NDArray[Any]) -> _Intervals:
-    """For each coordinate the interval of the mean of its group."""
+    """The interval of the mean of each coordinate's group."""
     sizes = np.bincount(groups)[groups]
     return np.array([np.bincount(groups, end)[groups] / sizes for end in ends])
 
@@ -192,7 +192,7 @@ def _search(
     sent: Payload,
     draws: Callable[[], Draws],
 ) -> bool:
-    """Push coordinates towards the sent values until a plug-in gives these; may miss a vector."""
+    """Search for a nearby vector that a custom compressor maps to the reply; may miss one."""
     wanted, pushed = dense(sent, vector), vector
     for _ in range(_SEARCH_STEPS):
         payload = compressor.compress(pushed, draws())

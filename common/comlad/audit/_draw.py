@@ -1,6 +1,6 @@
-"""The draw of the replies that are audited in a round.
+"""Choose the replies to audit in a round.
 
-No draw depends on who was drawn before, so that a device learns nothing from having been audited.
+Draws are independent of earlier draws, so a device learns nothing from having been audited.
 """
 
 import math
@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from numpy.random import Generator
 
-from comlad.experiment import Audit
+from comlad.audit._settings import Audit
 
 
 class Draw:
@@ -19,7 +19,7 @@ class Draw:
     Args:
         table: The [audit] table, with its defaults.
         rounds_left: The number of rounds after this one.
-        rng: Over a network it must not come from the run's seed, which attackers may know.
+        rng: In a networked run it must not derive from the seed, which attackers may know.
     """
 
     def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
@@ -36,7 +36,7 @@ class Draw:
 
         Args:
             replied: The ids of the devices with an accepted or rejected reply.
-            distances: From the aggregate, by id. A reply without one counts as the farthest.
+            distances: The distance of each reply from the aggregate. The default is the largest.
         """
         left, drawn = sorted(replied), []
         for by_distance in self._by_distance[: len(left)]:
@@ -56,12 +56,12 @@ def _weights(devices: list[int], distances: Mapping[int, float]) -> list[float]:
 
 
 def expected_rounds(devices: int, byzantine: int, share: float = 1, per_round: float = 1) -> float:
-    """The mean number of rounds until uniform draws have caught all: Σ (n − i) / (c q (l − i)).
+    """The expected number of rounds until uniform draws catch all: Σ (n − i) / (c q (l − i)).
 
     Args:
         devices: n.
         byzantine: l.
         share: q, the probability that a Byzantine device attacks in a round.
-        per_round: c, the audits of a round. Above 1 the sum is an approximation.
+        per_round: c, the number of audits per round. Above 1 the sum is an approximation.
     """
     return sum((devices - i) / (byzantine - i) for i in range(byzantine)) / (per_round * share)

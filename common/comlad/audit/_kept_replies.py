@@ -1,57 +1,50 @@
-"""Audit the kept replies of a finished run, without its devices.
+"""Audit the saved replies of a finished run, without its devices.
 
-No device can be asked for its private state. So each state is computed from the first round on.
-That also finds a false state to which a device committed in a round without an audit.
+No device can be asked for its private state, so each state is recomputed from the first round on.
+This also exposes a false state that a device committed to in an unaudited round.
 """
 
 from collections import defaultdict
 from dataclasses import replace
 
 from comlad.audit._auditor import Auditor
-from comlad.audit._commitments import AuditedReplies, SentReply, state_digest
-from comlad.audit._verifier import Verifier
+from comlad.audit._commitments import SentReply, state_digest
 from comlad.estimators import StateVectors
-from comlad.experiment import Prepared
 
 
 class KeptReplies:
-    """Verifies all accepted replies of some rounds of a run that is repeated.
+    """Verifies every accepted reply in chosen rounds of a replayed run."""
 
-    Args:
-        prepared: The experiment.
-        auditor: That of the repeated run.
-    """
-
-    def __init__(self, prepared: Prepared, auditor: Auditor) -> None:
-        self._verifier, self._auditor = Verifier(prepared), auditor
-        self._scale = auditor.ledger.scale
-        self._has_commitments = bool(prepared.commitment_bytes)
-        # By device id and the digest to which it has committed, the state that it should have.
+    def __init__(self, auditor: Auditor) -> None:
+        self._auditor, self._verifier, self._scale = auditor, auditor.verifier, auditor.scale
+        self._has_commitments = auditor.has_commitments
+        # The correct state, by device id and by the digest that the device committed to.
         self._states = defaultdict[int, dict[bytes, StateVectors]](dict)
 
-    def verify(self, replies: AuditedReplies, *, is_drawn: bool) -> dict[int, str]:
-        """Follow the next round, before it closes.
+    def verify(self, *, is_drawn: bool) -> dict[int, str]:
+        """Follow the open round; call this once its replies have arrived.
 
         Returns:
-            If the round is drawn, by device id what is wrong with its reply, or an empty text.
+            If the round is drawn, the fault in each device's reply, or an empty string if none.
         """
+        replies, sent = self._auditor.replies, self._auditor.replies.sent
         if self._has_commitments:
-            for device in filter(replies.has_state, replies.recovered):
+            for device in filter(replies.has_state, replies.cohort.recovered):
                 state = replies.recovered_state(device)
                 self._states[device][state_digest(state)] = state
         reasons = {}
-        for device in replies.accepted if is_drawn or self._has_commitments else ():
-            case, note = self._auditor.case(replies, device), ""
+        for device in sorted(replies.cohort.accepted) if is_drawn or self._has_commitments else ():
+            case, note = self._auditor.case(device, sent[device]), ""
             if self._has_commitments:
                 before = self._states[device][case.sent.before] if replies.has_state(device) else {}
-                if device not in replies.recovered:
+                if device not in replies.cohort.recovered:
                     self._forget(device)
                 after = self._verifier.state_after(replace(case, before=before))
                 self._states[device][case.sent.after] = after
                 if is_drawn and (state_digest(before) != case.sent.before):
-                    note = "; its state was false before, or its host is unlike this one"
-                sent = SentReply(case.sent.values, case.sent.indices, state_digest(before))
-                case = replace(case, sent=sent, before=before)
+                    note = "; its earlier state was forged, or its host rounds differently"
+                corrected = SentReply(case.sent.values, case.sent.indices, state_digest(before))
+                case = replace(case, sent=corrected, before=before)
             if is_drawn:
                 self._scale, reason, *_ = self._verifier.verify(case, self._scale)
                 reasons[device] = reason and reason + note
@@ -60,5 +53,5 @@ class KeptReplies:
     def _forget(self, device: int) -> None:
         """Drop the states from which a device can no longer continue."""
         states = self._states[device]
-        for digest in states.keys() - self._auditor.ledger.committed.get(device, ()):
+        for digest in states.keys() - self._auditor.committed.get(device, ()):
             del states[digest]

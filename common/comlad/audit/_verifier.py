@@ -1,62 +1,55 @@
-"""Compute one reply again, and decide whether an honest device could have sent it.
+"""Recompute one reply, and decide whether an honest device could have sent it.
 
 A false accusation is worse than a missed attack. A reply is wrong only if it fails three tests:
 
-1. It has the bytes that the server computes.
-2. It comes from a vector within 2τ of the server's, where τ is `rounding_bound` times S.
-3. The same with a tolerance that is measured: by how much the server's own vector moves if the last
-   bits of the model change. That covers what no bound does, such as the input of a ReLU that hosts
-   round to either side of 0, or local steps that amplify rounding.
+1. It has exactly the bytes that the server computes.
+2. It comes from a vector within 2τ of the server's, where τ is the rounding bound times S.
+3. The same with a measured tolerance: the distance that the server's own vector moves when the
+   model is perturbed by a few units in the last place. This covers effects that no bound does, such
+   as a ReLU input that hosts round to opposite sides of 0, or local steps that amplify rounding.
 
-With [local] optimizer only the first test is made, and hosts must have the server's arithmetic:
-AdamW turns a gradient that is all rounding error into a whole step, so that no tolerance is narrow.
+With a local optimizer only the first test applies, and hosts must have the server's arithmetic.
+AdamW turns a gradient that is pure rounding error into a full step, so no tolerance would be tight.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.random import Generator
 
 from comlad.audit._commitments import SentReply, private_state, state_digest
 from comlad.audit._comparison import Vector, could_give, dense, is_built_in
-from comlad.compression import Compressor, Draws, Payload, mask_for
-from comlad.engine import (
-    Assignment,
-    DeviceGroup,
-    ServerState,
-    compressors_for,
-    device_gradient,
-    honest_group,
-    plan_round,
-)
+from comlad.audit._settings import MAX_TOLERANCE
+from comlad.compression import Compressor, Payload, mask_for, read_all
+from comlad.engine import Assignment, DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, LAST_MODEL, StateVectors
-from comlad.experiment import MAX_TOLERANCE, Prepared
-from comlad.problems import rounding_bound
-from comlad.rng import Stream, run_generator
+from comlad.method import DeviceMethod, Method
+from comlad.rng import Stream, device_key, run_generator
 
-# The third test moves parameters by so many units of the last place, far more than hosts differ, in
-# so many directions and their opposites; and allows a multiple of the largest effect.
+# The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
+# differ, along `_DIRECTIONS` directions and their opposites. It allows `_MARGIN` times the effect.
 _SHIFT, _DIRECTIONS, _MARGIN = 256, 4, 4
-# From here on the run has diverged, and one host may overflow where another does not.
+# Beyond this magnitude the run has diverged, and one host may overflow where another does not.
 _HUGE = 1e30
-_OTHER_STATE = "it committed to an estimator state that does not follow from its reply"
+_WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Case:
-    """A reply, with all that is needed to compute it again.
+    """A reply to audit.
 
     Args:
         device: The id of the device.
-        assignment: The part of the round's plan for it alone.
-        sent: Its reply.
-        known: The part of its estimator state before the round that the server has.
-        before: Its private state before the round, as it sent it; None until then.
-        after: The same after the reply.
+        assignment: The device's part of the round's plan.
+        sent: The device's reply.
+        known: The server's copy of a part of the device's state before the round.
+        before: The private state before the round; None until the device has uploaded it.
+        after: The private state after the round; None unless it was needed and uploaded.
     """
 
     device: int
@@ -67,7 +60,7 @@ class Case:
     after: StateVectors | None = None
 
     def has_committed_states(self) -> bool:
-        """Check that the states have the digests in the reply."""
+        """Return True if the uploaded states match the digests in the reply."""
         pairs = (self.before, self.sent.before), (self.after, self.sent.after)
         return all(state is None or state_digest(state) == digest for state, digest in pairs)
 
@@ -77,10 +70,10 @@ class Verdict(NamedTuple):
 
     Args:
         scale: S, the largest coordinate of all gradients that the server has computed.
-        reason: What is wrong; empty if nothing is.
+        reason: The fault in the reply; empty if it passed.
         tolerance: The difference that was allowed in a coordinate; 0 if none was needed.
-        expected: The honest reply, decoded, if the device's is wrong; shape (width,).
-        needs_after: Whether the audit must be repeated with the private state after the reply.
+        expected: The honest reply, decoded, if the audit failed; shape (width,).
+        needs_after: True if the audit must be repeated with the private state after the reply.
     """
 
     scale: float
@@ -91,29 +84,33 @@ class Verdict(NamedTuple):
 
 
 class _Computed(NamedTuple):
-    """The vector to compress, the state before `commit`, and the largest gradient coordinate."""
+    """The server's own run of one device: its input to the compressor, and its payload."""
 
+    run: DeviceRound
     residual: Vector
-    state: StateVectors
-    largest: float
+    payload: Payload
+    largest: float  # the largest gradient coordinate
+
+    def state_after(self, payload: Payload) -> StateVectors:
+        """The private state after sending a payload."""
+        return private_state(self.run.method.estimator, self.run.state_after(0, payload))
 
 
 class Verifier:
-    """Verifies the replies of an experiment's devices, in one thread at a time."""
+    """Verifies the replies to a method. It must be used by one thread at a time."""
 
-    def __init__(self, prepared: Prepared) -> None:
-        self._prepared, self._estimator = prepared, prepared.experiment.estimator
-        self._rounding = rounding_bound(prepared.objective, prepared.batch)
-        self._is_exact = prepared.experiment.local.optimizer is not None
-        group = honest_group(prepared)
-        self._groups: list[DeviceGroup] = [group.of_slots([device]) for device in group.devices]
+    def __init__(self, method: Method) -> None:
+        self._method, self._rounding = method, method.local.rounding
+        self._is_exact = method.state.has_optimizer
+        devices = range(method.device_count)
+        self._groups = [DeviceGroup(method, (i,), (device_key(method.seed, i),)) for i in devices]
 
     @np.errstate(all="ignore")
     def verify(self, case: Case, scale: float) -> Verdict:
-        """Audit a reply; `scale` is S of the audits before."""
+        """Audit a reply; `scale` is S after the earlier audits."""
         sent = case.sent
         if not case.has_committed_states():
-            return Verdict(scale, "it sent another estimator state than it had committed to")
+            return Verdict(scale, "the estimator state that it sent differs from its commitment")
         try:
             own = self._compute(case)
         except KeyError as error:
@@ -124,67 +121,66 @@ class Verifier:
             return self._compare_exactly(case, own, scale)
         if not own.largest < _HUGE:
             return Verdict(scale)
-        scale, honest = max(scale, own.largest), self._compress(case, own)
+        scale, honest = max(scale, own.largest), own.payload
         if _has_bytes(honest, sent) and (
-            not sent.after or state_digest(self._state_after(own, honest)) == sent.after
+            not sent.after or state_digest(own.state_after(honest)) == sent.after
         ):
             return Verdict(scale)
         return self._compare(case, own, honest, scale)
 
     @np.errstate(all="ignore")
     def state_after(self, case: Case) -> StateVectors:
-        """The private state that follows from an accepted reply, and from the state before it."""
-        return self._state_after(self._compute(case), self.read(case))
+        """The private state that follows from an accepted reply and the state before it."""
+        return self._compute(case).state_after(self.read(case))
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
-        """Check that a reply near x_0 can be repeated; returns S.
+        """Check that a reply near x_0 can be recomputed, and return S.
 
         Raises:
-            ConfigError: It depends on secret random numbers, or too much on the last bits.
+            ConfigError: The reply is not deterministic, or is too sensitive to rounding.
         """
-        assignment = plan_round(self._prepared, initial).assignment_for([0])
+        assignment = plan_round(self._method, initial).assignment_for([0])
         model = assignment.model.copy()
-        model[model == 0] = 2.0**-20  # 0 has no last bits
+        model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
         case = Case(0, replace(assignment, model=model), SentReply(b"", b""), {})
-        own = self._compute(case)
-        first, second = self._compress(case, own), self._compress(case, self._compute(case))
-        if not _has_bytes(first, SentReply(second.value_bytes, second.index_bytes)):
-            raise ConfigError(
-                "[audit]: must be left out: the same reply, computed twice, has other bytes. The "
-                "server cannot repeat secret noise, as of differential privacy"
+        own, again = self._compute(case), self._compute(case).payload
+        if not _has_bytes(own.payload, SentReply(again.value_bytes, again.index_bytes)):
+            message = (
+                "[audit] requires deterministic updates, but computing the same reply twice gave "
+                "different results; remove the unseeded randomness, or remove [audit]"
             )
+            raise ConfigError(message, key="audit", code="conflict")
         if self._is_exact or not own.largest < _HUGE:
             return 0.0
         # One stable trial is enough: a single jump of a gradient is no reason to refuse.
         for other in islice(self._nearby(case, 4 if model.itemsize == 4 else 2**10), 4):
             if np.abs(other.residual - own.residual).max() <= MAX_TOLERANCE * own.largest:
                 return own.largest
-        raise ConfigError(
-            f"[audit]: the last bits of the model change a reply by more than {MAX_TOLERANCE:.0%}, "
-            "so that honest hosts disagree: must have fewer [local] steps, a smaller learning "
-            "rate or scaled features, and no dropout with local steps"
+        message = (
+            f"[audit] would accuse honest hosts, because rounding errors change a reply by more "
+            f"than {MAX_TOLERANCE:.0%}; use fewer [local] steps, a smaller learning rate or "
+            "standardized features, and no dropout with local steps"
         )
+        raise ConfigError(message, key="audit", code="conflict")
 
     def read(self, case: Case) -> Payload:
         """Decode the reply; raises MessageError if the server rejects it."""
-        compressor, width = self._compressor(case), self._prepared.width
+        compressor, width = self._compressor(case), self._method.width
         mask = mask_for(compressor, width, case.assignment.mask_key(0))
-        payload = compressor.read(case.sent.values, case.sent.indices, width, mask)
-        payload.check(width)
-        largest = float(np.abs(payload.values).max(initial=0))
-        if not largest <= float(np.finfo(self._prepared.dtype).max):
-            raise MessageError("values that are not finite")
+        (payload,) = read_all(compressor, [(case.sent.values, case.sent.indices)], width, [mask])
+        if not np.abs(payload.values).max(initial=0) <= float(np.finfo(self._method.dtype).max):
+            raise MessageError("its values are not finite", key="values", code="not-finite")
         return payload
 
     def _compare_exactly(self, case: Case, own: _Computed, scale: float) -> Verdict:
-        """The first test alone; also of huge vectors, which a device's own state can cause."""
-        honest = self._compress(case, own)
+        """Apply only the first test, even to huge vectors, which a forged state can cause."""
+        honest = own.payload
         expected = dense(honest, own.residual)
         if _has_bytes(honest, case.sent):
-            if case.sent.after in (b"", state_digest(self._state_after(own, honest))):
+            if case.sent.after in (b"", state_digest(own.state_after(honest))):
                 return Verdict(scale)
-            return Verdict(scale, _OTHER_STATE, expected=expected)
+            return Verdict(scale, _WRONG_STATE, expected=expected)
         try:
             reason = _describe(dense(self.read(case), expected), expected)
         except MessageError as error:
@@ -192,7 +188,7 @@ class Verifier:
         return Verdict(scale, reason, expected=expected)
 
     def _compare(self, case: Case, own: _Computed, honest: Payload, scale: float) -> Verdict:
-        """The second and the third test."""
+        """Apply the second and the third test."""
         expected, tolerance = dense(honest, own.residual), 2 * self._rounding * scale
         try:
             payload = self.read(case)
@@ -200,19 +196,18 @@ class Verifier:
             if not np.abs(own.residual).max() < _HUGE:
                 return Verdict(scale)
             return Verdict(scale, f"its reply is invalid: {error}", tolerance, expected)
-        after, compressor = self._state_after(own, payload), self._compressor(case)
-        # Sums with the state are rounded, too. Limited, since a device can inflate its state.
+        after, compressor = own.state_after(payload), self._compressor(case)
+        # Sums with the state are rounded too. The cap keeps an inflated state from helping.
         used = list(_results(own).values())
         if case.after is not None:
             used.append(dense(payload, expected))
         of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, used))
         of_state = np.fmin(of_state, MAX_TOLERANCE * scale)
         nearby, bound = self._nearby(case, _SHIFT), tolerance
+        draws = partial(self._groups[case.device].draws, case.assignment, 0)
         while True:
             allowed = tolerance + of_state
-            if not could_give(
-                compressor, own.residual, allowed, payload, lambda: self._draws(case)
-            ):
+            if not could_give(compressor, own.residual, allowed, payload, draws):
                 reason = _describe(dense(payload, expected), expected)
             elif case.after is None:
                 needs_after = bool(case.sent.after) and state_digest(after) != case.sent.after
@@ -220,7 +215,7 @@ class Verifier:
             elif _is_near(case.after, after, allowed):
                 return Verdict(scale, tolerance=tolerance)
             else:
-                reason = _OTHER_STATE
+                reason = _WRONG_STATE
             if (other := next(nearby, None)) is None:
                 return Verdict(scale, reason, tolerance, expected)
             if not other.largest < _HUGE:
@@ -229,14 +224,14 @@ class Verifier:
             tolerance = max(tolerance, bound + _MARGIN * min(moved, scale))
 
     def _compute(self, case: Case) -> _Computed:
-        state: StateVectors = {**(case.before or {}), **case.known}
-        local = device_gradient(self._groups[case.device], case.assignment, state)
-        residual, state = self._estimator.residual(*self._estimator.update(local, state))
-        return _Computed(residual, state, float(np.abs(local.gradient).max()))
+        state = {**(case.before or {}), **case.known}
+        run = run_devices(self._groups[case.device], case.assignment, [state])
+        residual, payload = cast("Vector", run.residuals[0]), cast("Payload", run.payloads[0])
+        return _Computed(run, residual, payload, float(np.abs(run.gradients[0].gradient).max()))
 
     def _nearby(self, case: Case, shift: int) -> Iterator[_Computed]:
-        """Compute the reply at models with other last bits."""
-        rng = run_generator(self._prepared.experiment.seed, Stream.LAST_BITS, case.assignment.round)
+        """Recompute the reply at slightly perturbed models."""
+        rng = run_generator(self._method.seed, Stream.LAST_BITS, case.assignment.round)
         last = {**(case.before or {}), **case.known}.get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
             states = [case.known] * 2
@@ -248,44 +243,33 @@ class Verifier:
                 yield self._compute(replace(case, assignment=assignment, known=known))
 
     def _compressor(self, case: Case) -> Compressor:
-        compressor = self._prepared.experiment.compressor
-        return compressors_for(self._estimator, compressor, case.assignment)[0]
-
-    def _draws(self, case: Case) -> Draws:
-        return self._groups[case.device].draws(case.assignment)[0]
-
-    def _compress(self, case: Case, own: _Computed) -> Payload:
-        return self._compressor(case).compress(own.residual, self._draws(case))
-
-    def _state_after(self, own: _Computed, payload: Payload) -> StateVectors:
-        state = self._estimator.commit(own.residual, dense(payload, own.residual), own.state)
-        return private_state(self._estimator, state)
+        plan = case.assignment
+        return self._method.compressors(plan.full_round, plan.starts_fresh())[0]
 
 
-def unlike_host_risk(prepared: Prepared) -> str | None:
-    """The reason why an honest host with other arithmetic could fail an audit, or None."""
-    experiment = prepared.experiment
-    if experiment.local.optimizer is not None:
-        return "[local] optimizer amplifies rounding"
-    if getattr(prepared.objective, "draws_randomly", False):
+def arithmetic_risk(method: DeviceMethod) -> str | None:
+    """The reason why an honest host that rounds differently could fail an audit, if any."""
+    if method.state.has_optimizer:
+        return "a local optimizer amplifies rounding errors"
+    if getattr(method.local.objective, "draws_randomly", False):
         return "the network draws random numbers, which may differ between builds"
-    if getattr(prepared.objective, "has_short_floats", False):
+    if getattr(method.local.objective, "has_short_floats", False):
         return "the network computes with fewer than 32 bits, and rounds too coarsely"
-    if type(experiment.estimator) not in ESTIMATORS.builtin.values():
-        return "the effect of rounding on a plug-in [estimator] is unknown"
-    if not is_built_in(experiment.compressor):
-        return "the effect of rounding on a plug-in [compressor] is unknown"
+    if type(method.estimator) not in ESTIMATORS.builtin.values():
+        return "the effect of rounding on a custom estimator is unknown"
+    if not is_built_in(method.compressor):
+        return "the effect of rounding on a custom compressor is unknown"
     return None
 
 
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:
-    # Views are compared number by number, which takes much longer than to copy them.
+    # Memoryviews are compared element by element, which is much slower than copying them.
     return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
 
 
 def _results(computed: _Computed) -> StateVectors:
     """The vectors that depend on gradients."""
-    state = {name: vector for name, vector in computed.state.items() if name != LAST_MODEL}
+    state = {name: vector for name, vector in computed.run.pending[0].items() if name != LAST_MODEL}
     return state | {"": computed.residual}
 
 
@@ -296,16 +280,16 @@ def _is_near(sent: StateVectors, own: StateVectors, allowed: Vector) -> bool:
 
 
 def _excess(one: StateVectors, other: StateVectors, allowed: Vector) -> float:
-    """The most by which a coordinate differs more than is allowed."""
+    """The largest amount by which the difference in a coordinate exceeds `allowed`."""
     return max(
         (float((np.abs(one[name] - other[name]) - allowed).max()) for name in one), default=0
     )
 
 
 def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]:
-    """Two models on opposite sides of this one, `shift` units of the last place away.
+    """Two models on opposite sides of this one, `shift` units in the last place away.
 
-    The steps add up to 0: the sum of a network's bits is the seed of its dropout.
+    The shifts sum to 0, because the sum of a network's bit patterns seeds its dropout.
     """
     bits, magnitudes = model.view(f"i{model.itemsize}"), np.abs(model)
     movable = rng.permutation(np.flatnonzero((magnitudes > 1 / _HUGE) & (magnitudes < _HUGE)))
@@ -315,16 +299,16 @@ def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]
 
 
 def _describe(sent: Vector, honest: Vector) -> str:
-    """The difference between two decoded replies in words."""
+    """Describe the difference between two decoded replies."""
     if not sent.any():
-        return "its reply is all zeros, and the honest one is not"
+        return "its reply is all zeros, but the honest one is not"
     if not honest.any():
-        return "its reply is not all zeros, as the honest one is"
+        return "the honest reply is all zeros, but its reply is not"
     sent, honest = sent.astype(np.float64), honest.astype(np.float64)
-    factor, length = float(sent @ honest / (honest @ honest)), np.hypot.reduce
-    if length(sent - factor * honest) < 1e-3 * length(sent) and abs(factor - 1) > 0.01:
+    factor, norm = float(sent @ honest / (honest @ honest)), np.hypot.reduce
+    if norm(sent - factor * honest) < 1e-3 * norm(sent) and abs(factor - 1) > 0.01:
         return f"its reply is {factor:.4g} times the honest one"
-    distance = length(sent - honest) / length(honest)
+    distance = norm(sent - honest) / norm(honest)
     if distance > 9:
-        return f"its reply is {length(sent) / length(honest):.3g} times as long as the honest one"
-    return f"its reply differs from the honest one by {100 * distance:.3g} % of that one's length"
+        return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
+    return f"its reply differs from the honest one by {100 * distance:.3g}% in norm"

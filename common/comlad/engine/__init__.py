@@ -1,32 +1,38 @@
-"""The server side of a round as pure functions: from a plan to the next model.
+"""One training round as pure functions: no I/O, no clock and no global randomness.
 
-    plan = plan_round(prepared, state)
-    assignment = plan.assignment_for(devices)       # sent to the process of these devices
-    replies = Replies(prepared, plan)
-    replies.accept(device, values, indices)         # the bytes of each reply
-    state, outcome = close_round(state, replies)
+    cohort = roster.open(state.round)
+    plan = plan_round(method, state, cohort.participants)
+    payloads, states = device_messages(group, plan.assignment_for(group.devices), states)
+    replies = Replies(method, plan, cohort)
+    replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
+    state, outcome = close_round(state, replies, roster.close(cohort))
 
-The result is bit-identical for the same inputs, in whichever order replies arrive.
+The engine knows the stages of a `Method`, the `Roster` and hooks, but not the experiment. Results
+are bit-identical regardless of the order in which replies arrive and of how devices are grouped
+into processes.
 """
 
 from comlad.engine._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
-from comlad.engine._device import device_gradient, device_messages
-from comlad.engine._downlink import MAX_UPDATES, SentModel, add_change, model_checksum
-from comlad.engine._group import DeviceGroup, Secrets, honest_group, local_group
+from comlad.engine._attacker import AttackTarget, Secrets, default_target, device_group
+from comlad.engine._device import DeviceGroup, DeviceRound, device_messages, run_devices
+from comlad.engine._devices import (
+    Devices,
+    byzantine_devices,
+    describe_participants,
+    draw_participants,
+    process_groups,
+)
+from comlad.engine._hooks import DeviceHook, HookState, RoundHook
 from comlad.engine._plan import (
-    MASK_KEY_BYTES,
     Assignment,
     LastAccepted,
     RoundPlan,
     ServerState,
-    compressors_for,
     draw_tasks,
-    initial_state,
     plan_round,
-    split_keys,
 )
-from comlad.engine._quorum import ReplyCount, largest_workable, quorum_shortfall
 from comlad.engine._replies import Replies
+from comlad.engine._roster import Cohort, Roster, Tally, TooFew
 from comlad.engine._server import Outcome, close_round
 from comlad.engine._states import (
     NO_STATE,
@@ -36,45 +42,45 @@ from comlad.engine._states import (
     recover_states,
     states_after_round,
 )
-from comlad.engine._weights import first_samples, weight_shortfall
 
 __all__ = [
-    "MASK_KEY_BYTES",
-    "MAX_UPDATES",
     "NO_STATE",
     "Arithmetic",
     "ArithmeticProbe",
     "Assignment",
+    "AttackTarget",
+    "Cohort",
     "DeviceGroup",
+    "DeviceHook",
+    "DeviceRound",
     "DeviceState",
     "DeviceStates",
+    "Devices",
+    "HookState",
     "LastAccepted",
     "Outcome",
     "Replies",
-    "ReplyCount",
+    "Roster",
+    "RoundHook",
     "RoundPlan",
     "Secrets",
-    "SentModel",
     "ServerState",
     "StateHistory",
-    "add_change",
+    "Tally",
+    "TooFew",
     "array_digest",
+    "byzantine_devices",
     "close_round",
-    "compressors_for",
+    "default_target",
     "describe_build",
-    "device_gradient",
+    "describe_participants",
+    "device_group",
     "device_messages",
+    "draw_participants",
     "draw_tasks",
-    "first_samples",
-    "honest_group",
-    "initial_state",
-    "largest_workable",
-    "local_group",
-    "model_checksum",
     "plan_round",
-    "quorum_shortfall",
+    "process_groups",
     "recover_states",
-    "split_keys",
+    "run_devices",
     "states_after_round",
-    "weight_shortfall",
 ]

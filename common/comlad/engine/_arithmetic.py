@@ -1,7 +1,7 @@
-"""The fingerprint of a host's arithmetic: the bits of one gradient that any host can compute.
+"""The fingerprint of a host's arithmetic: the digest of a gradient that any host can compute.
 
-The last bits of a gradient depend on the CPU type and on the builds of numpy and PyTorch. Names and
-versions do not tell whether two hosts differ in them; the problem's own gradient does.
+Floating-point rounding depends on the CPU and on the builds of numpy and PyTorch. Version numbers
+do not reveal whether two hosts round differently, but the problem's own gradient does.
 """
 
 import logging
@@ -17,20 +17,21 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_info
 
-from comlad.coding import Coding, possible_subsets
+from comlad.coding import possible_subsets
 from comlad.config import has_shortcut
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
-from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
+from comlad.method import LocalUpdate
+from comlad.problems import Arrays, FiniteSumObjective, PartialObjective, Problem
 from comlad.rng import keyed_numbers
 from comlad.steps import Optimizer
 
 logger = logging.getLogger(__name__)
 
-# The number of samples that are made up if devices have their own.
+# The number of synthetic samples that replace private data.
 _SAMPLES = 16
-# Coordinates; the rest after whole SIMD registers is computed by other code.
+# An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
 _STEPPED = 1023
-# To save memory, a longer model repeats its numbers, and a part of its gradient does if possible.
+# To save memory, a longer model repeats its values, and only a part of its gradient is computed.
 _LONG = 2**19 - 1
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
 
@@ -54,64 +55,56 @@ class ArithmeticProbe:
 
     Args:
         problem: The problem of the run.
-        objective: Its objective in this process.
-        coding: The gradient code.
-        device_count: N.
-        batch: b, the size of a minibatch; None: all samples.
-        optimizer: That of [local]; two of its steps enter the fingerprint, too.
+        local: The local update in this process. Two steps of its optimizer are included.
     """
 
     problem: Problem
-    objective: Objective
-    coding: Coding
-    device_count: int
-    batch: int | None
-    optimizer: Optimizer | None = None
+    local: LocalUpdate
 
     def subset_for(self, devices: Sequence[int]) -> int:
         """A subset that both the server and the process of these devices have."""
         if is_on_devices(self.problem):
             return 0
-        return int(possible_subsets(self.coding, devices, self.device_count)[0])
+        return int(possible_subsets(self.local.coding, devices, self.local.device_count)[0])
 
     def fingerprint(self, subset: int) -> bytes:
         """The SHA-256 of the gradient of a subset; empty if the problem cannot compute it.
 
-        Samples that devices have of their own never enter it: others are made up.
+        Synthetic samples replace the devices' private data, so that nothing leaks.
         """
         try:
             with np.errstate(all="ignore"):
                 gradient = self._gradient(subset)
-                if self.optimizer is not None:
-                    gradient = np.append(gradient, _two_steps(self.optimizer, gradient.dtype))
-        except Exception:  # a plug-in or a network need not accept every model
-            logger.debug("no fingerprint of the arithmetic", exc_info=True)
+                if self.local.optimizer is not None:
+                    gradient = np.append(gradient, _two_steps(self.local.optimizer, gradient.dtype))
+        except Exception:  # a custom problem need not accept every model
+            logger.debug("could not compute the arithmetic fingerprint", exc_info=True)
             return b""
         return array_digest(gradient)
 
     def _gradient(self, subset: int) -> NDArray[np.floating]:
-        problem, objective, subsets = self.problem, self.objective, np.array([subset])
+        problem, objective, subsets = self.problem, self.local.objective, np.array([subset])
         if is_on_devices(problem):
             encoding = described_encoding(problem)
-            samples = _made_up(evaluation_data(problem, encoding, {}, 1).train)
+            samples = _synthetic(evaluation_data(problem, encoding, {}, 1).train)
             objective = self.problem.objective(evaluation_data(problem, encoding, samples, 1))
-        # Not x_0, which is often 0, so that products with it are exact on every host.
+        # x_0 is unsuitable: it is often 0, and products with 0 are exact on every host.
         model = _fixed_numbers(min(objective.dimension, _LONG))
         model -= 0.5
         model /= math.sqrt(objective.dimension)
         rounded = np.resize(model.astype(objective.dtype, copy=False), objective.dimension)
-        if self.batch is None:
+        if (batch_size := self.local.minibatches.size) is None:
             if len(rounded) > _LONG and has_shortcut(type(objective), "gradients", "gradients_at"):
                 partial = cast("PartialObjective", objective)
                 return partial.gradients_at(rounded, subsets, np.arange(_STEPPED))
             return objective.gradients(rounded, subsets)
         sampled = cast("FiniteSumObjective", objective)
-        first = np.arange(min(self.batch, sampled.sizes[subset]))
+        first = np.arange(min(batch_size, sampled.sizes[subset]))
         return sampled.sampled_gradients(rounded, subsets, [first])
 
 
 def array_digest(array: NDArray[Any]) -> bytes:
-    """The SHA-256 of an array's numbers, little-endian."""
+    """The SHA-256 of an array's little-endian values."""
     return sha256(np.ascontiguousarray(array, array.dtype.newbyteorder("<")).data).digest()
 
 
@@ -120,7 +113,7 @@ def describe_build() -> str:
     text = f"numpy {np.__version__}"
     libraries = [each for each in threadpool_info() if each["user_api"] == "blas"]
     if libraries:
-        # The wheels of SciPy have a BLAS of their own.
+        # The wheels of SciPy bundle a second BLAS.
         blas = max(libraries, key=lambda each: "numpy" in each["filepath"])
         name = _BLAS_NAMES.get(blas["internal_api"], blas["internal_api"])
         text += f" with {name} {blas['version'] or ''}".rstrip()
@@ -140,7 +133,7 @@ def _two_steps(optimizer: Optimizer, dtype: np.dtype[Any]) -> NDArray[Any]:
     return np.concatenate([model, *moments])
 
 
-def _made_up(example: Arrays) -> Arrays:
+def _synthetic(example: Arrays) -> Arrays:
     """Fixed samples with the shape and the label of one example."""
     if example["features"].dtype == np.int64:  # any token has an embedding that looks random
         return {name: example[name] for name in ("features", "labels")}
@@ -152,7 +145,7 @@ def _made_up(example: Arrays) -> Arrays:
 
 
 def _fixed_numbers(count: int) -> NDArray[np.float64]:
-    """Numbers from 0 to 1 that look random, and have the same bits on every host."""
+    """Pseudo-random numbers from 0 to 1 that are identical on every host."""
     numbers = keyed_numbers(bytes(16), count)
     numbers >>= np.uint64(11)
     return np.multiply(numbers, 2.0**-53, dtype=np.float64)

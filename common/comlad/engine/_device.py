@@ -1,143 +1,195 @@
-"""One round on the device side: gradients, estimator, attack, compression.
+"""The device's half of a round: local update, estimator and compressor.
 
-A slot is the position of a device in its process's group. Its task names the subsets of the data
-whose gradients `compute_gradients` combines into one vector. The estimator turns that into the
-vector to compress, such as a momentum; the default estimator passes it on as it is.
+`run_devices` is the only implementation. Honest devices, attackers, the auditor, and omniscient
+attackers that simulate honest devices all call it. An attack enters through an `Interceptor`.
+
+A slot is the position of a device in its process's group.
 """
 
-from collections.abc import Iterable
-from functools import partial
-from typing import cast
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import groupby
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.random import Generator
 
-from comlad.compression import DataIndependentSparsifier, Draws, Payload
-from comlad.engine._byzantine import Vector, apply_attack
-from comlad.engine._gradients import TaskBatch, compute_gradients, send_change
-from comlad.engine._group import DeviceGroup
-from comlad.engine._plan import Assignment, compressors_for
+from comlad.compression import Draws, Payload, compress_all
+from comlad.engine._plan import Assignment
 from comlad.engine._states import NO_STATE, DeviceState, DeviceStates
-from comlad.estimators import LocalGradient, StateVectors, learns_from_messages
-from comlad.problems import PartialObjective
+from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
+from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
+from comlad.rng import Purpose, device_generator, restart
+
+# A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
+Message = Vector | Payload | None
 
 
-# If the model diverges, gradients overflow; the server rejects payloads that are not finite.
+class Interceptor:
+    """The points at which an attack can alter a round. This base class alters nothing.
+
+    Attributes:
+        attack_states: The attack's new state by device id.
+        simulated: The new states of the honest devices that an omniscient attacker simulates.
+    """
+
+    attack_states: Mapping[int, StateVectors] = {}
+    simulated: Mapping[int, StateVectors] = {}
+
+    def compute(
+        self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
+    ) -> LocalResult:
+        """Run the local update."""
+        return local(batch, states)
+
+    def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
+        """Replace the estimators' vectors before error feedback and compression."""
+        return vectors
+
+    def messages(
+        self, residuals: Sequence[Message], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        """Replace the compressed messages after the devices' states have been updated."""
+        return payloads
+
+
+_HONEST = Interceptor()
+
+
+@dataclass(frozen=True, eq=False)
+class DeviceGroup:
+    """The devices of one process.
+
+    Args:
+        method: The stages that they run.
+        devices: The id of the device in each slot.
+        keys: The random key of each device.
+        attacker: Creates the interceptor of a round, given the states before it.
+    """
+
+    method: DeviceMethod
+    devices: tuple[int, ...]
+    keys: tuple[bytes, ...]
+    attacker: Callable[["DeviceGroup", Assignment, DeviceStates], Interceptor] = lambda *_: _HONEST
+
+    def of_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
+        """The group of the devices in some slots; None selects all."""
+        if slots is None:
+            return self
+        devices, keys = [self.devices[i] for i in slots], [self.keys[i] for i in slots]
+        return replace(self, devices=tuple(devices), keys=tuple(keys))
+
+    def tasks(self, assignment: Assignment) -> TaskBatch:
+        """The tasks and minibatches of the devices in a round."""
+        local, plan = self.method.local, assignment
+        shared = plan.round, plan.plan_id, plan.model, plan.full_round
+        batch = TaskBatch(*shared, self.keys, plan.tasks, plan.task_subsets(local.coding))
+        return local.minibatches.add_to(batch, local.objective)
+
+    def draws(self, assignment: Assignment, slot: int) -> Draws:
+        """The random draws with which a device compresses; they restart in every call."""
+        key, round = self.keys[slot], assignment.round
+        generator = partial(restart, self._generator, key, Purpose.COMPRESSION, round)
+        return Draws(generator, assignment.mask_key(slot))
+
+    def compress(self, assignment: Assignment, messages: Sequence[Message]) -> list[Payload | None]:
+        """Compress the vectors among the messages of all slots; pass on the others."""
+        compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
+        payloads: list[Any] = list(messages)
+        slots = [slot for slot, message in enumerate(messages) if _is_vector(message)]
+        for _, same_format in groupby(slots, lambda slot: id(compressors[slot])):
+            group = list(same_format)
+            vectors, draws = (
+                [payloads[i] for i in group],
+                [self.draws(assignment, i) for i in group],
+            )
+            compressed = compress_all(compressors[group[0]], vectors, draws)
+            for slot, payload in zip(group, compressed, strict=True):
+                payloads[slot] = payload
+        return payloads
+
+    @cached_property
+    def _generator(self) -> Generator:
+        return device_generator(self.keys[0], Purpose.COMPRESSION, 0)
+
+
+class DeviceRound(NamedTuple):
+    """The intermediate results of a round, with one entry per slot.
+
+    Args:
+        method: The stages that produced them.
+        gradients: The results of the local update.
+        residuals: The inputs of the compressor.
+        payloads: The compressed messages; None if a device sends no reply.
+        pending: The estimator states before they take the message into account.
+        trained: The new optimizer states.
+    """
+
+    method: DeviceMethod
+    gradients: Sequence[LocalGradient]
+    residuals: Sequence[Message]
+    payloads: list[Payload | None]
+    pending: Sequence[StateVectors]
+    trained: Sequence[StateVectors]
+
+    def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
+        """The state of a device after it has sent a payload."""
+        estimator, state = self.method.estimator, self.pending[slot]
+        if payload is not None and learns_from_messages(estimator):
+            decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
+            payload.write_to(decoded)
+            residual = self.residuals[slot]
+            compressed = residual if isinstance(residual, np.ndarray) else decoded
+            state = estimator.commit(compressed, decoded, state)
+        return {**state, **self.trained[slot]} if self.trained[slot] else state
+
+
+# Gradients overflow if the model diverges. The server rejects payloads that are not finite.
+@np.errstate(over="ignore", invalid="ignore")
+def run_devices(
+    group: DeviceGroup,
+    assignment: Assignment,
+    states: Sequence[StateVectors],
+    interceptor: Interceptor = _HONEST,
+) -> DeviceRound:
+    """Run the device stages for all slots, given each device's state before the round."""
+    method, estimator = group.method, group.method.estimator
+    gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
+    updates, updated = zip(*map(estimator.update, gradients, states), strict=True)
+    residuals, pending = zip(
+        *(
+            estimator.residual(message, state) if _is_vector(message) else (message, state)
+            for message, state in zip(interceptor.updates(updates), updated, strict=True)
+        ),
+        strict=True,
+    )
+    payloads = group.compress(assignment, residuals)
+    return DeviceRound(method, gradients, residuals, payloads, pending, trained)
+
+
 @np.errstate(over="ignore", invalid="ignore")
 def device_messages(
     group: DeviceGroup, assignment: Assignment, states: DeviceStates
 ) -> tuple[list[Payload | None], DeviceStates]:
-    """Compute the payload of each device, by slot, and the states of the devices after sending.
+    """Compute the payload of each slot, and the states of all devices after sending.
 
-    A payload is a compressed vector with its bytes, or None if a device sends no reply. It does not
-    depend on the other devices of the group. A device whose reply is not accepted returns to its
-    estimator state in `states`.
+    A payload is None if the device sends no reply. A device whose reply is not accepted must return
+    to its entry in `states`; see `StateHistory`.
     """
-    subsets, draws = assignment.task_subsets(group.coding), group.draws(assignment)
-    estimator = group.estimator
-    # A shortcut for large models, unless devices share subsets and so their whole gradients.
-    devices, load = subsets.shape
-    if group.computes_only_kept and (devices == 1 or load == 1):
-        return [
-            _kept_only(group, assignment, i, own, draws[i]) for i, own in enumerate(subsets)
-        ], states
-    batch = TaskBatch(group.keys, assignment.tasks, subsets).with_samples(group, assignment)
+    interceptor = group.attacker(group, assignment, states)
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
-    updates = map(estimator.update, _gradients(group, assignment, batch, before), before)
-    if group.local.optimizer is not None:
-        return _after_training(group, assignment, batch, updates, states)
-    honest, updated = zip(*updates, strict=True)
-    # `simulated` are the states that an omniscient attacker keeps of honest devices.
-    attacked, attack_states, simulated = apply_attack(group, assignment, batch, honest, states)
+    result = run_devices(group, assignment, before, interceptor)
+    sent = [result.state_after(slot, payload) for slot, payload in enumerate(result.payloads)]
+    payloads = interceptor.messages(result.residuals, result.payloads)
 
-    compressors = compressors_for(estimator, group.compressor, assignment)
-    payloads, learns = list[Payload | None](), learns_from_messages(estimator)
+    attack_states, simulated = interceptor.attack_states, interceptor.simulated
     after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
-    for slot, device in enumerate(group.devices):
-        sent, state, residual = attacked[slot], updated[slot], None
-        if isinstance(sent, np.ndarray):  # else an attack made the payload, or sends none
-            residual, state = estimator.residual(sent, state)
-            sent = compressors[slot].compress(residual, draws[slot])
-        payloads.append(sent)
-        if learns and sent is not None:
-            decoded = np.empty(len(honest[slot]), group.dtype)  # as the server will have it
-            sent.write_to(decoded)
-            state = estimator.commit(decoded if residual is None else residual, decoded, state)
+    for device, state in zip(group.devices, sent, strict=True):
         if state or device in attack_states or device in after:
             after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
     return payloads, after
 
 
-def _after_training(
-    group: DeviceGroup,
-    assignment: Assignment,
-    batch: TaskBatch,
-    updates: Iterable[tuple[Vector, StateVectors]],
-    states: DeviceStates,
-) -> tuple[list[Payload | None], DeviceStates]:
-    """The results of `device_messages` for devices with an optimizer.
-
-    The state of a Byzantine device follows its honest message. Else the attack would enter its own
-    model, and a reversed vector would be reversed again in the next round.
-    """
-    honest, updated = zip(*updates, strict=True)
-    sent = list(map(partial(send_change, group), honest, updated, group.draws(assignment)))
-    own = [payload for payload, _ in sent]
-    attacked, attack_states, simulated = apply_attack(
-        group, assignment, batch, honest, states, compressed=own
-    )
-    after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
-    payloads, draws = list[Payload | None](), group.draws(assignment)  # from their start
-    for slot, device in enumerate(group.devices):
-        message, (payload, state) = attacked[slot], sent[slot]
-        if message is honest[slot]:
-            message = payload
-        elif isinstance(message, np.ndarray):
-            message = group.compressor.compress(message, draws[slot])
-        payloads.append(message)
-        after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
-    return payloads, after
-
-
-def device_gradient(
-    group: DeviceGroup, assignment: Assignment, state: StateVectors
-) -> LocalGradient:
-    """Compute the honest gradients of a group's only device, which has this estimator state."""
-    batch = TaskBatch(group.keys, assignment.tasks, assignment.task_subsets(group.coding))
-    return compute_gradients(group, assignment, batch.with_samples(group, assignment), [state])[0]
-
-
-def _gradients(
-    group: DeviceGroup, assignment: Assignment, batch: TaskBatch, states: list[StateVectors]
-) -> list[LocalGradient]:
-    """The gradients of each device, on poisoned data if that is its attack."""
-    # Not isinstance with a Protocol, which is too slow for every round.
-    poisoned = getattr(group.attack, "poisoned", None)
-    if poisoned is None or not (byzantine := group.byzantine(assignment.round)):
-        return compute_gradients(group, assignment, batch, states)
-    gradients: dict[int, LocalGradient] = {}
-    for devices, objective in (
-        ({*group.devices} - byzantine, None),
-        (byzantine, poisoned(group.objective)),
-    ):
-        if slots := [slot for slot, device in enumerate(group.devices) if device in devices]:
-            own = [states[slot] for slot in slots]
-            computed = compute_gradients(group, assignment, batch.select(slots), own, objective)
-            gradients |= zip(slots, computed, strict=True)
-    return [gradients[slot] for slot in range(len(states))]
-
-
-def _kept_only(
-    group: DeviceGroup, assignment: Assignment, slot: int, subsets: NDArray[np.intp], draws: Draws
-) -> Payload:
-    """The same payload from the kept coordinates alone; several times as fast if 1 % is kept."""
-    objective = cast("PartialObjective", group.local_objective)
-    sparsifier = cast("DataIndependentSparsifier", group.compressor)
-    dimension = len(assignment.model)
-    kept = sparsifier.draw_indices(dimension, draws)
-    gradients = objective.gradients_at(assignment.model, subsets, kept)
-    rows, task = np.arange(len(subsets))[None], assignment.tasks[slot : slot + 1]
-    (values,) = group.coding.encode(gradients, rows, task, group.device_count)
-    if group.devices[slot] in group.byzantine(assignment.round):
-        values = group.attack_factor * values
-    return sparsifier.compress_kept(dimension, kept, values, draws)
+def _is_vector(message: Message) -> TypeGuard[Vector]:
+    return message is not None and not isinstance(message, Payload)

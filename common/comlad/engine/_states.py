@@ -1,31 +1,39 @@
-"""The state of devices between rounds, and its recovery after a reply that was not accepted.
+"""Keep per-device state consistent between the server and the devices.
 
-The estimator state of a device must agree with the server's. If a reply is rejected or late, or its
-round is skipped, the server's state does not change, and the device must return to its own state
-before that reply. Therefore the server sends each device the round of its last accepted reply, with
-a checksum of the state after it, and device processes keep earlier states in a `StateHistory`.
+If a reply is rejected or late, or its round is skipped, the server's state does not change, and the
+device must return to its state before that reply. The server therefore tells each device the round
+of its last accepted reply, with a checksum. Device processes keep earlier states in a
+`StateHistory`.
 """
 
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Payload
-from comlad.engine._group import DeviceGroup
 from comlad.engine._plan import Assignment, LastAccepted, RoundPlan, ServerState
-from comlad.estimators import Estimator, StateVectors, fingerprint
+from comlad.engine._replies import Replies
+from comlad.estimators import (
+    Estimator,
+    ServerContext,
+    StateVectors,
+    aggregates_messages,
+    fingerprint,
+)
+from comlad.method import StateLayout
 
 
 class DeviceState(NamedTuple):
     """The state of one device between rounds.
 
     Args:
-        estimator: The state of its estimator.
+        estimator: The state of its estimator and its optimizer.
         attack: The state of its attack, if it may be Byzantine.
-        simulated: Its estimator state as omniscient attackers compute it: they do not know which
-            replies are accepted, and assume that all are. None if it is the same as `estimator`.
+        simulated: The same state as omniscient attackers compute it, assuming that every reply was
+            accepted. None if it equals `estimator`.
     """
 
     estimator: StateVectors
@@ -33,21 +41,51 @@ class DeviceState(NamedTuple):
     simulated: StateVectors | None = None
 
     def rolled_back(self, estimator: StateVectors) -> "DeviceState":
-        """The state after a reply that is not accepted; `estimator` is the one before the reply."""
+        """The state after a reply that was not accepted, given the estimator state before it."""
         simulated = self.estimator if self.simulated is None else self.simulated
         return DeviceState(estimator, self.attack, simulated)
 
 
 NO_STATE = DeviceState({}, {})
 
-# The states after the latest replies, and those before the last two rounds: the server may send
-# round r + 1 before it tells of a checkpoint of round r.
+# A device keeps the state after its latest reply and those before the last two rounds, because the
+# server may send round r + 1 before it announces a checkpoint of round r.
 _NEWEST = 3
-# The server keeps two. One that names every round would otherwise fill memory and disk.
+# An honest server keeps two. A hostile one could fill memory and disk by announcing every round.
 _MOST_CHECKPOINTS = 4
 
-# By device id; devices without a state are left out.
+# By device id; devices without state are omitted.
 DeviceStates = Mapping[int, DeviceState]
+
+
+def reconstruct(
+    state: ServerState, replies: Replies, devices: Sequence[int], vectors: Any
+) -> tuple[Mapping[int, StateVectors], Mapping[int, LastAccepted]]:
+    """Run the server's half of the estimator, and return `estimator_states` and `last_accepted`.
+
+    An estimator with a server half replaces each row of the matrix `vectors` by its estimate of
+    that device's gradient. A device without an accepted reply keeps its state.
+    """
+    layout, plan = replies.method.state, replies.plan
+    estimator, states = layout.estimator, dict(state.estimator_states)
+    checksums = dict.fromkeys(devices, 0)
+    if not aggregates_messages(estimator):
+        context = ServerContext(plan.full_round, state.aggregate)
+        for row, device in zip(vectors, devices, strict=True):
+            row[:], new = estimator.reconstruct(row, states.get(device, {}), context)
+            if not np.isfinite(row).all():  # such a state would never be finite again
+                del checksums[device]
+                continue
+            checksums[device] = fingerprint(new, estimator.replicated) or 0
+            if new:
+                states[device] = new
+    if not layout.is_stateful:
+        return state.estimator_states, state.last_accepted
+    # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
+    accepted = {} if estimator.uses_previous else dict(state.last_accepted)
+    for device, checksum in checksums.items():
+        accepted[device] = LastAccepted(plan.round + 1, replies.checksums.get(device, checksum))
+    return states, accepted
 
 
 def states_after_round(
@@ -62,13 +100,13 @@ def states_after_round(
         before: Their states before the round.
         after: Their states after their replies, from `device_messages`.
         server_state: The server's state after the round, with the last accepted replies.
-        missing: Devices that did not receive the round, so that their attack state stays, too.
+        missing: Devices that did not receive the round. Their attack state is rolled back too.
     """
     states = {}
     for device, new in after.items():
         old = before.get(device, NO_STATE)
         states[device] = new
-        if new is old:  # it did not take part
+        if new is old:  # the device did not participate
             continue
         next_round = server_state.last_accepted.get(device, LastAccepted()).next_round
         if next_round != server_state.round and new.estimator:  # not accepted in this round
@@ -86,17 +124,11 @@ def recover_states(
     states: DeviceStates,
     lost: Collection[int] = (),
 ) -> DeviceStates:
-    """Replace lost estimator states by the server's; returns the states of all devices.
+    """Replace lost estimator states with the server's copies, and return all devices' states.
 
-    A state is lost if the device has none although a reply of it was accepted: for example, if an
-    in-process run continues a networked one.
-
-    Args:
-        estimator: The experiment's.
-        plan: The plan of the next round.
-        server_states: By device id, the estimator state at the server.
-        states: The states of all devices.
-        lost: Other devices whose state was lost in a recorded run that is repeated.
+    A state is lost if a device has none although one of its replies was accepted, for example when
+    an in-process run resumes a networked one. `lost` adds the devices that lost their state in a
+    run that is being replayed.
     """
     if plan.last_accepted is None:
         return states
@@ -116,8 +148,8 @@ class _Entry(NamedTuple):
 
     Args:
         state: The state.
-        last_accepted: The reply to which the estimator state belongs. None: the device's latest,
-            if its checksum is the `fingerprint` of the state.
+        last_accepted: The reply that produced the state. If None, the state is identified by its
+            round and its `fingerprint`.
     """
 
     state: DeviceState
@@ -125,39 +157,35 @@ class _Entry(NamedTuple):
 
 
 class StateHistory:
-    """The states of a process's devices before their newest rounds and those of checkpoints.
+    """The recent states of a process's devices, and their states at the server's checkpoints.
 
-    The server returns to an earlier round if it restarts from a checkpoint.
+    The server returns to an earlier round when it restarts from a checkpoint.
     """
 
     def __init__(self) -> None:
-        # For each device, by the first round before which it had the state, ascending.
+        # For each device, its states keyed by the first round that starts from them, ascending.
         self._entries: dict[int, dict[int, _Entry]] = {}
         self._latest: dict[int, DeviceState] = {}
         self._next_round = 0
         self._recovered: dict[int, tuple[LastAccepted, StateVectors]] = {}
-        self._recovery_rounds: dict[int, int] = {}  # the last one of each device
+        self._recovery_rounds: dict[int, int] = {}  # the latest recovery of each device
 
     def states_before(
-        self, assignment: Assignment, group: DeviceGroup
+        self, assignment: Assignment, devices: Sequence[int], layout: StateLayout
     ) -> tuple[DeviceStates, tuple[int, ...]]:
         """The states from which the devices compute a round, and the slots whose state is lost.
 
         The states include those simulated for devices of other processes. A lost state must be
         fetched from the server and passed to `recover`.
-
-        Args:
-            assignment: The round's.
-            group: The devices that take part.
         """
         if assignment.round < self._next_round:
             self._return_to(assignment.round)
         if assignment.last_accepted is None:
             return self._latest, ()
         states, lost = dict(self._latest), []
-        for slot, device in enumerate(group.devices):
+        for slot, device in enumerate(devices):
             accepted = assignment.last_accepted[slot]
-            estimator = self._state_after(accepted, device, group.estimator)
+            estimator = self._state_after(accepted, device, layout.estimator)
             if estimator is None:
                 lost.append(slot)
                 estimator = {}
@@ -167,38 +195,40 @@ class StateHistory:
         return states, tuple(lost)
 
     def recover(self, device: int, accepted: LastAccepted, state: StateVectors) -> None:
-        """Set a lost estimator state; valid as long as `accepted` is the last accepted reply."""
+        """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
         self._recovered[device] = accepted, state
 
     def add(
         self,
         assignment: Assignment,
-        group: DeviceGroup,
+        devices: Sequence[int],
+        layout: StateLayout,
         before: DeviceStates,
         after: DeviceStates,
-        checkpoints: Collection[int] = (),
         *,
+        checkpoints: Collection[int] = (),
         payloads: Sequence[Payload | None] = (),
     ) -> None:
         """Add the latest round, and drop states that are no longer needed.
 
         Args:
-            assignment: The round's.
-            group: The devices that took part.
+            assignment: The round.
+            devices: The participating devices.
+            layout: The structure of their states.
             before: The states from `states_before`.
             after: The states after the replies.
-            checkpoints: The rounds from which the server can resume, as it has told.
-            payloads: The replies, by slot; needed if the devices have an optimizer.
+            checkpoints: The rounds from which the server can resume, as it announced them.
+            payloads: The replies, by slot; required if they identify the states.
         """
         checkpoints, replies = sorted(checkpoints)[-_MOST_CHECKPOINTS:], {}
-        if group.local.optimizer is not None:
+        if layout.is_identified_by_reply:
             replies = {
                 device: LastAccepted(assignment.round + 1, zlib.crc32(payload.value_bytes))
-                for device, payload in zip(group.devices, payloads, strict=True)
+                for device, payload in zip(devices, payloads, strict=True)
                 if payload is not None
             }
-        accepted = dict(zip(group.devices, assignment.last_accepted or (), strict=False))
-        for device in after if assignment.slots is None else group.devices:
+        accepted = dict(zip(devices, assignment.last_accepted or (), strict=False))
+        for device in after if assignment.slots is None else devices:
             old, state = before.get(device, NO_STATE), after.get(device, NO_STATE)
             if state is old and device not in accepted:
                 continue
@@ -234,7 +264,7 @@ class StateHistory:
     def from_json(
         cls, table: Mapping[str, Any], read: Callable[[str], NDArray[Any]]
     ) -> "StateHistory":
-        """The history that `to_json` wrote; `read` returns the vector of a name."""
+        """Restore the output of `to_json`; `read` returns the vector for a name."""
         shared: dict[str, Any] = {}  # `states_before` compares states by their identity
 
         def state(parts: list[Any]) -> DeviceState:
@@ -252,9 +282,9 @@ class StateHistory:
         return history
 
     def _return_to(self, round: int) -> None:
-        """Drop the states after a round, which the server repeats.
+        """Drop the states after a round that the server repeats.
 
-        It must also repeat, and record, the recovery of a state in such a round.
+        A recovery in such a round must be repeated too, so that the server records it again.
         """
         for device, entries in self._entries.items():
             if self._recovery_rounds.get(device, -1) >= round:
@@ -267,7 +297,7 @@ class StateHistory:
     def _state_after(
         self, accepted: LastAccepted, device: int, estimator: Estimator
     ) -> StateVectors | None:
-        """The estimator state after the last accepted reply, checked by checksum; None if lost."""
+        """The state after the last accepted reply, verified by checksum; None if lost."""
         if not accepted.next_round:
             return {}
         for next_round, entry in reversed(self._entries.get(device, {}).items()):

@@ -2,7 +2,7 @@
 
 from typing import ClassVar, Literal, Self
 
-from comlad.config import invalid, require
+from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.estimators._protocol import (
     CompressionBounds,
@@ -16,14 +16,12 @@ from comlad.estimators._protocol import (
 
 ESTIMATE = "estimate"  # g_i
 
-# Whether the state starts with zeros, or with a first vector that is sent uncompressed.
+# "cold" starts the state at zero, and "warm" at a first vector that is sent uncompressed.
 Start = Literal["cold", "warm"]
-
-KIND = "[compressor] kind"
 
 
 class BaseEstimator:
-    """An estimator without state, for any compressor, that sends the gradient itself."""
+    """A stateless estimator that sends the gradient itself and accepts any compressor."""
 
     __slots__ = ()
 
@@ -61,17 +59,17 @@ class BaseEstimator:
 
 
 def learns_from_messages(estimator: Estimator) -> bool:
-    """Whether a device's state depends on what the server decodes from its messages."""
+    """Return True if a device's state depends on its compressed messages."""
     return type(estimator).commit is not BaseEstimator.commit
 
 
 def aggregates_messages(estimator: Estimator) -> bool:
-    """Check that the rule is given the decoded messages as they are."""
+    """Return True if the aggregator receives the decoded messages unchanged."""
     return type(estimator).reconstruct is BaseEstimator.reconstruct
 
 
 def sends_gradients(estimator: Estimator) -> bool:
-    """Whether devices send compressed gradients and keep no state."""
+    """Return True if devices send compressed gradients and keep no state."""
     methods = ("sends_uncompressed", "update", "residual", "commit")
     return not estimator.state_size.device and all(
         getattr(type(estimator), name) is getattr(BaseEstimator, name) for name in methods
@@ -122,25 +120,24 @@ class ErrorFeedbackEstimator(ReplicatedEstimator):
 
 
 class ErrorFeedbackMomentum(ErrorFeedbackEstimator):
-    """Error feedback whose target is a momentum of gradients; η is the weight of the new one."""
+    """Error feedback whose target is a momentum; η is the weight of the new gradient."""
 
     __slots__ = ()
 
-    momentum: float
+    eta: float
 
     def __post_init__(self) -> None:
-        right = "must be above 0 and at most 1: it is the weight of the new gradient"
-        require(0 < self.momentum <= 1, "momentum", self.momentum, right)
+        check_fraction("eta", self.eta)
 
     def _average(self, new: Vector, state: StateVectors, name: str) -> Vector:
-        """The momentum of that name after adding a new vector."""
+        """The named momentum after adding a new vector."""
         if self.start == "warm" and name not in state:
             return new
-        return (1 - self.momentum) * state.get(name, 0.0) + self.momentum * new
+        return (1 - self.eta) * state.get(name, 0.0) + self.eta * new
 
 
 def _sum(decoded: Vector, state: StateVectors) -> Vector:
-    """g_i + c_i; device and server both call this, so that their bits agree."""
+    """g_i + c_i; device and server both call this, so that their copies agree."""
     return state.get(ESTIMATE, 0.0) + decoded
 
 
@@ -149,50 +146,53 @@ def check_fraction(key: str, value: float | None) -> None:
     require(value is None or 0 < value <= 1, key, value, "must be above 0 and at most 1")
 
 
-def require_unbiased(bounds: CompressionBounds, why: str) -> None:
+def require_unbiased(bounds: CompressionBounds, advice: str) -> None:
     """Raise ConfigError if the compressor is known to be biased."""
     if bounds.biased:
-        raise invalid(KIND, bounds.compressor, f"must be unbiased: {why}")
+        raise compressor_conflict(f"{bounds.compressor} is biased, {advice}")
 
 
-def require_compensated(bounds: CompressionBounds, method: str) -> None:
-    """Raise ConfigError if the compressor is biased, for a method without error feedback."""
+def require_compensated(bounds: CompressionBounds) -> None:
+    """Raise ConfigError if a method without error feedback is given a biased compressor."""
     require_unbiased(
         bounds,
-        f"{method} never sends what it leaves out; use an estimator with error feedback, "
-        "such as ef21-sgdm or byz-dm21, or set [estimator] biased = true",
+        'so it needs error feedback; set [estimator] kind = "ef21", or accept the bias with '
+        "[estimator] biased = true",
     )
 
 
 def require_delta(bounds: CompressionBounds, method: str) -> float:
-    """δ of the compressor, or 0 if it states no bounds.
-
-    Raises:
-        ConfigError: The compressor is biased, or has no δ.
-    """
-    require_unbiased(bounds, f"{method} adds up messages, and their bias with them")
+    """δ of the compressor, or 0 if it declares no bounds; raises ConfigError if it has no δ."""
+    advice = "use an unbiased compressor, such as random-sparsification"
+    require_unbiased(bounds, f"and {method} would accumulate the bias; {advice}")
     if bounds.known and bounds.delta is None:
-        right = f"must have an error of at most δ times the vector: {method} adds up errors"
-        raise invalid(KIND, bounds.compressor, right)
+        message = f"{method} requires a variance bound δ, which {bounds.compressor} lacks; {advice}"
+        raise compressor_conflict(message)
     return bounds.delta or 0.0
 
 
 def require_fraction(bounds: CompressionBounds) -> float:
-    """b/m, of which the default of `probability` is made; raises ConfigError if it is unknown."""
+    """b/m, which determines the default `probability`; raises ConfigError if it is unknown."""
     if bounds.batch_fraction is None:
-        raise ConfigError(
-            "[estimator] probability is missing: has a default only if the server knows how many "
-            "samples the devices have"
+        message = (
+            "set [estimator] probability: its default depends on the devices' sample counts, which "
+            "the server does not know"
         )
+        raise ConfigError(message, key="estimator.probability", code="missing")
     return bounds.batch_fraction
 
 
 def require_contractive(bounds: CompressionBounds) -> None:
     """Raise ConfigError if the compressor's error can exceed the vector itself."""
     if bounds.known and bounds.alpha is None:
-        delta = "" if bounds.delta is None else f" (it has δ = {bounds.delta:.4g})"
-        right = (
-            f"must be contractive{delta}: error feedback needs errors smaller than the vector; "
-            "use random-sparsification with scaled = false, or qsgd with more levels"
+        delta = "" if bounds.delta is None else f" (δ = {bounds.delta:.4g})"
+        raise compressor_conflict(
+            f"error feedback requires a contractive compressor, but the error of "
+            f"{bounds.compressor} can exceed the vector itself{delta}; use top-k, "
+            "random-sparsification with scaled = false, or qsgd with more levels"
         )
-        raise invalid(KIND, bounds.compressor, right)
+
+
+def compressor_conflict(message: str) -> ConfigError:
+    """The error for a compressor that an estimator cannot use."""
+    return ConfigError(message, key="compressor.kind", code="conflict")

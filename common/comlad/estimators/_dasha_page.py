@@ -20,7 +20,7 @@ from comlad.estimators._protocol import (
 )
 
 _GRADIENT = "gradient"  # h_i
-_TARGET = "target"  # the target of the last message: h_i, unless an attack replaced it
+_TARGET = "target"  # h_i of the last message, unless an attack replaced it
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,19 +39,19 @@ class ByzDashaPage(ReplicatedEstimator):
     reply is in a round that is not full starts with the gradient of a minibatch.
 
     Args:
-        probability: p; default: b/(m + b).
-        momentum: a; default: 1/(2δ + 1).
+        probability: p (default: b/(m + b)).
+        eta: a, the weight of the new correction g_i − h_i (default: 1/(2δ + 1)).
     """
 
     probability: float | None = None
-    momentum: float | None = None
+    eta: float | None = None
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
     uses_last_model: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         check_fraction("probability", self.probability)
-        check_fraction("momentum", self.momentum)
+        check_fraction("eta", self.eta)
 
     @property
     def full_round_probability(self) -> float:
@@ -60,12 +60,12 @@ class ByzDashaPage(ReplicatedEstimator):
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         delta = require_delta(bounds, "byz-dasha-page")
-        momentum = 1 / (2 * delta + 1) if self.momentum is None else self.momentum
+        eta = 1 / (2 * delta + 1) if self.eta is None else self.eta
         probability = self.probability
         if probability is None:
             fraction = require_fraction(bounds)
             probability = fraction / (1 + fraction)
-        return replace(self, probability=probability, momentum=momentum)
+        return replace(self, probability=probability, eta=eta)
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         gradient = local.gradient
@@ -74,9 +74,9 @@ class ByzDashaPage(ReplicatedEstimator):
         return gradient, {**state, _GRADIENT: gradient, LAST_MODEL: local.model}
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        assert self.momentum is not None  # set by `resolved`
+        assert self.eta is not None  # set by `resolved`
         last = state.get(_TARGET, 0.0)
-        residual = target - last - self.momentum * (state.get(ESTIMATE, 0.0) - last)
+        residual = target - last - self.eta * (state.get(ESTIMATE, 0.0) - last)
         return residual, {**state, _TARGET: target}
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:

@@ -27,7 +27,7 @@ class Diana(BaseEstimator):
     h_i starts at zero.
 
     Args:
-        rate: α; default: 1/(1 + δ).
+        rate: α (default: 1/(1 + δ)).
     """
 
     rate: float | None = None

@@ -24,12 +24,12 @@ class ByzDm21(ErrorFeedbackMomentum):
     the variant with variance reduction.
 
     Args:
-        momentum: η, the weight of the new vector in both momenta.
+        eta: η, the weight of the new vector in both momenta.
         start: "cold": v_i, u_i and g_i start at zero. "warm": they start at the first
             gradient, which is sent uncompressed.
     """
 
-    momentum: float = 0.1
+    eta: float = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=3)
@@ -59,12 +59,12 @@ class ByzVrDm21(ErrorFeedbackMomentum):
     first round, as in the authors' released code.
 
     Args:
-        momentum: η, the weight of the new vector in both momenta.
+        eta: η, the weight of the new vector in both momenta.
         start: "cold": v_i, u_i and g_i start at zero. "warm": they start at the first
             gradient, which is sent uncompressed.
     """
 
-    momentum: float = 0.1
+    eta: float = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
@@ -74,7 +74,7 @@ class ByzVrDm21(ErrorFeedbackMomentum):
         if local.at_last_model is None:
             v = self._average(local.gradient, state, _FIRST)
         else:
-            v = local.gradient + (1 - self.momentum) * (state[_FIRST] - local.at_last_model)
+            v = local.gradient + (1 - self.eta) * (state[_FIRST] - local.at_last_model)
         u = self._average(v, state, _SECOND)
         return u, {**state, _FIRST: v, _SECOND: u, LAST_MODEL: local.model}
 

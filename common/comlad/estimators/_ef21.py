@@ -17,7 +17,7 @@ class Ef21(ErrorFeedbackEstimator):
 
         c_i = C(s − g_i),  g_i ← g_i + c_i at device and server.
 
-    The paper has full gradients. With a minibatch it is Byz-EF21-SGD, whose error does not
+    The paper uses full gradients. With minibatches this is Byz-EF21-SGD, whose error does not
     fall below the gradient noise.
 
     Args:
@@ -37,12 +37,12 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
         v_i ← (1 − η) v_i + η s,  c_i = C(v_i − g_i),  g_i ← g_i + c_i at device and server.
 
     Args:
-        momentum: η, the weight of the new gradient; 1 is ef21.
+        eta: η, the weight of the new gradient; 1 gives ef21.
         start: "cold": v_i and g_i start at zero. "warm": they start at the first gradient,
             which is sent uncompressed.
     """
 
-    momentum: float = 0.1
+    eta: float = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=2)

@@ -29,8 +29,8 @@ class ByzVrMarina(BaseEstimator):
     last step sends C(0).
 
     Args:
-        probability: p; default: min(1/(1 + δ), b/m), with which full rounds at most double
-            what is sent and what is computed.
+        probability: p. The default, min(1/(1 + δ), b/m), lets full rounds at most double the
+            communication and the computation.
     """
 
     probability: float | None = None

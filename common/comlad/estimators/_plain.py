@@ -11,17 +11,17 @@ from comlad.estimators._protocol import CompressionBounds
 class Plain(BaseEstimator):
     """Compress the coded gradient itself, without state (LAD, Algorithms 1 and 2).
 
-    Com-LAD's theory needs an unbiased compressor (Definition 2): what a biased one leaves
-    out is never sent later.
+    Com-LAD's theory requires an unbiased compressor (Definition 2), because nothing that the
+    compressor drops is sent later. With a local optimizer this is DiLoCo.
 
     Args:
-        biased: Accept a biased compressor all the same, for naive top-k SGD as a baseline of
-            methods with error feedback.
+        biased: Accept a biased compressor anyway, for example to use naive top-k SGD as a
+            baseline for error feedback.
     """
 
     biased: bool = False
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
-            require_compensated(bounds, "plain")
+            require_compensated(bounds)
         return self

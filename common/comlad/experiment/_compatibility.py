@@ -12,10 +12,11 @@ from comlad.aggregation import Aggregation, UsesTrustedDevice
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor, mask_scope, preserved_structure
 from comlad.datasets import is_on_devices, weights_by_samples
+from comlad.engine import AttackTarget, Devices, default_target
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, DiLoCo, Estimator, is_stateful, keeps_device_state
-from comlad.experiment._devices import Devices, Local
-from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
+from comlad.estimators import ESTIMATORS, Estimator, keeps_own_model
+from comlad.method import Local, StateLayout
+from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
 from comlad.problems import PROBLEMS, Problem
 
 Runner = Literal["inprocess", "kubernetes"]
@@ -37,6 +38,7 @@ class Setup(NamedTuple):
     aggregator: Aggregation | None = None
     measures_gradients: bool = False
     runner: Runner | None = None
+    attack_target: AttackTarget | None = None
 
 
 class Feature(NamedTuple):
@@ -71,6 +73,11 @@ def check_compatibility(setup: Setup) -> None:
 
 def _is_omniscient(setup: Setup) -> bool:
     return getattr(setup.attack, "uses_honest_vectors", False)
+
+
+def _targets_messages(setup: Setup) -> bool:
+    target = setup.attack_target or default_target(setup.estimator)
+    return setup.attack is not None and target == "message"
 
 
 _AUDIT = Feature("[audit]", "audit", lambda s: s.audited)
@@ -117,8 +124,16 @@ _DRACO = Feature("DRACO", "coding.kind", lambda s: isinstance(s.coding, Decodabl
 _MINIBATCHES = Feature("[sampling] batch_size", "sampling.batch_size", lambda s: s.batch_size)
 _LOCAL_STEPS = Feature("[local] steps > 1", "local.steps", lambda s: s.local.steps > 1)
 _OPTIMIZER = Feature("[local] optimizer", "local.optimizer", lambda s: s.local.optimizer)
-_DILOCO = Feature("diloco", "estimator.kind", lambda s: isinstance(s.estimator, DiLoCo))
-_STATEFUL = Feature("a stateful estimator", "estimator.kind", lambda s: is_stateful(s.estimator))
+_OWN_MODEL = Feature(
+    '[estimator] into = "model"', "estimator.into", lambda s: keeps_own_model(s.estimator)
+)
+_REPLICATED = Feature(
+    "an estimator whose state the server mirrors",
+    "estimator.kind",
+    lambda s: s.estimator.replicated,
+)
+_ON_MESSAGES = Feature('[attack] replaces = "message"', "attack.replaces", _targets_messages)
+_STATEFUL = Feature("a stateful estimator", "estimator.kind", lambda s: any(s.estimator.state_size))
 _VARIANCE_REDUCED = Feature(
     "a variance-reduced estimator",
     "estimator.kind",
@@ -145,12 +160,12 @@ _OMNISCIENT = Feature("an omniscient attack", "attack.kind", _is_omniscient)
 _OMNISCIENT_ON_STATE = Feature(
     "an omniscient attack on stateful devices",
     "attack.kind",
-    lambda s: _is_omniscient(s) and (keeps_device_state(s.estimator) or s.local.optimizer),
+    lambda s: _is_omniscient(s) and StateLayout(s.estimator, s.local.optimizer).on_devices,
 )
 _OMNISCIENT_ON_MESSAGES = Feature(
     "an omniscient attack on compressed messages",
     "attack.kind",
-    lambda s: _is_omniscient(s) and s.local.optimizer,
+    lambda s: _is_omniscient(s) and _targets_messages(s),
 )
 _REDRAW = Feature("[devices] redraw", "devices.redraw", lambda s: s.devices.redraw)
 _PER_ROUND = Feature("[devices] per_round", "devices.per_round", lambda s: s.devices.per_round)
@@ -298,7 +313,6 @@ CONFLICTS = (
     Conflict(
         _STATEFUL, _DRACO, "decoding needs the gradients of a single round", "remove [estimator]"
     ),
-    Conflict(_MINIBATCHES, _DRACO, _IDENTICAL, "remove sampling.batch_size"),
     Conflict(
         _RANDOM,
         _DRACO,
@@ -308,9 +322,18 @@ CONFLICTS = (
     Conflict(_VARIANCE_REDUCED, _OPTIMIZER, _TWO_MODELS, "remove [local]"),
     Conflict(_VARIANCE_REDUCED, _LOCAL_STEPS, _TWO_MODELS, "set local.steps = 1"),
     Conflict(
-        _DILOCO, _OPTIMIZER, "it sends model differences", "remove [estimator]", requires=True
+        _OWN_MODEL,
+        _OPTIMIZER,
+        "only an optimizer's updates are differences of models",
+        'set estimator.into = "update"',
+        requires=True,
     ),
-    Conflict(_OPTIMIZER, _DILOCO, "it sends model differences", "remove [local]", requires=True),
+    Conflict(
+        _ON_MESSAGES,
+        _REPLICATED,
+        "the attacker's state would no longer match the server's copy",
+        'set attack.replaces = "update"',
+    ),
     Conflict(
         _SEEDED,
         _OMNISCIENT_ON_MESSAGES,

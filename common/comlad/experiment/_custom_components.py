@@ -6,7 +6,7 @@ from comlad.compression import chain_stages
 from comlad.config import error_context, replaces_only
 from comlad.datasets import SampleData, is_on_devices
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, Estimator, LocalGradient, ServerContext, is_stateful
+from comlad.estimators import ESTIMATORS, Estimator, LocalGradient, ServerContext
 from comlad.experiment._experiment import Experiment
 from comlad.problems import Objective
 
@@ -63,6 +63,6 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
             code="mismatch",
         )
     first, later = (estimator.sends_uncompressed(False, first) for first in (True, False))
-    if first != later and not is_stateful(estimator):
+    if first != later and not any(estimator.state_size):
         message = "treats the first update specially in sends_uncompressed, which requires state"
         raise ConfigError(f"{message}; declare a state_size", code="missing")

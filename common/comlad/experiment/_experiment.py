@@ -5,19 +5,20 @@ from dataclasses import dataclass, field, replace
 
 from comlad.aggregation import Aggregation, UsesTrustedDevice, Weighting
 from comlad.attacks import Attack, ChecksDevices
+from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples, with_copies
+from comlad.engine import AttackTarget, Devices, byzantine_devices
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
-from comlad.experiment._audit_table import Audit
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility
-from comlad.experiment._devices import Devices, Downlink, Local, Sampling, byzantine_devices
-from comlad.experiment._evaluation import Evaluation
-from comlad.experiment._privacy_table import Privacy
+from comlad.method import Downlink, Local, Sampling, StateLayout
+from comlad.privacy import Privacy
 from comlad.problems import FiniteSumObjective, Objective, Problem
 from comlad.rng import Stream, run_generator
+from comlad.runs import Evaluation
 from comlad.steps import Step
 
 
@@ -42,6 +43,7 @@ class Experiment:
     Each component validates its own parameters. This class checks the combination.
 
     Args:
+        attack_target: The key [attack] replaces; None selects `default_target`.
         filled_in: The dotted keys that a preset or [audit] has filled in, by source. It is only
             used for messages, and is neither compared nor saved.
     """
@@ -64,6 +66,7 @@ class Experiment:
     start_from: str | None = None
     audit: Audit | None = None
     privacy: Privacy | None = None
+    attack_target: AttackTarget | None = None
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -92,11 +95,27 @@ class Experiment:
     def check_compatibility(self, runner: Runner | None = None) -> None:
         """Raise ConfigError if two features conflict, or if `runner` does not support one."""
         setup = Setup(
-            *(self.problem, self.coding, self.estimator, self.compressor),
-            *(self.sampling.batch_size, self.local, self.audit is not None, self.privacy),
-            *(self.attack, self.devices, self.aggregator, self.evaluation.gradients, runner),
+            problem=self.problem,
+            coding=self.coding,
+            estimator=self.estimator,
+            compressor=self.compressor,
+            batch_size=self.sampling.batch_size,
+            local=self.local,
+            audited=self.audit is not None,
+            privacy=self.privacy,
+            attack=self.attack,
+            devices=self.devices,
+            aggregator=self.aggregator,
+            measures_gradients=self.evaluation.gradients,
+            runner=runner,
+            attack_target=self.attack_target,
         )
         check_compatibility(setup)
+
+    @property
+    def device_state(self) -> StateLayout:
+        """The state that a device keeps between rounds."""
+        return StateLayout(self.estimator, self.local.optimizer)
 
     @property
     def keeps_subsets(self) -> bool:

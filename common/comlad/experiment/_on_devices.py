@@ -19,7 +19,8 @@ from comlad.datasets import (
     with_common_scales,
 )
 from comlad.errors import ConfigError
-from comlad.experiment._prepare import Prepared, prepare
+from comlad.experiment._prepare import prepare
+from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import with_scales_of
 from comlad.problems import Arrays, Problem
 from comlad.rng import device_key
@@ -78,7 +79,7 @@ def with_device_data(
     arrays = _without_empty_subsets(arrays)
     objective = cast("Problem", problem).objective(replace(prepared.data, train=arrays))
     if len(samples) == count:
-        objective.check_batches(prepared.batch)
+        objective.check_batches(prepared.method.local.minibatches.size)
     prepared = replace(
         prepared,
         objective=objective,

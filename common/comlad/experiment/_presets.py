@@ -12,8 +12,9 @@ from typing import Any, Literal, NamedTuple, Protocol
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, require
 from comlad.datasets import SampleData
+from comlad.engine import Devices
 from comlad.errors import ConfigError
-from comlad.experiment._devices import Devices, Local
+from comlad.method import Local
 from comlad.problems import Problem
 
 Table = dict[str, Any]
@@ -80,10 +81,10 @@ class DiLoCo:
         step: Table = {"learning_rate": 0.7, "momentum": 0.9}
         if given.tables.get("step", {}).get("momentum") != 0:
             step["nesterov"] = True
-        estimator: Table = {"kind": "diloco"}
+        estimator: Table = {"kind": "plain"}
         compressor: Table = {"kind": "identity", "dtype": _dtype(self.bits)}
         if self.bits < 16:
-            estimator = {"kind": "own-model"}
+            estimator = {"kind": "ef14", "into": "model"}
             compressor = {"kind": "chunk-quantization", "bits": self.bits}
         method = {"estimator": estimator, "compressor": compressor, "step": step}
         return _with_common_defaults(self, given, method)
@@ -117,7 +118,7 @@ class SparseLoCo:
         require(self.chunk >= least, "chunk", self.chunk, f"must be at least {least}", hint)
         clipping = {"kind": "clipping", "limit": "median"}
         method = {
-            "estimator": {"kind": "sparse-loco", "error": self.decay},
+            "estimator": {"kind": "ef14", "decay": self.decay},
             "compressor": stages,
             "aggregator": {"kind": "mean-of-senders", "before": [clipping]},
             "step": {"learning_rate": 0.3},
@@ -150,7 +151,7 @@ class RobustLowBandwidth:
         keep = stages[0]["keep"]
         decay = (1 - keep) ** 3 if self.decay is None else self.decay
         method = {
-            "estimator": {"kind": "own-model", "error": decay},
+            "estimator": {"kind": "ef14", "decay": decay, "into": "model"},
             "compressor": stages,
             # Only about keep / (1 − decay) of a steady change is sent; the rate compensates.
             "step": {"learning_rate": max(1.0, round((1 - decay) / keep, 1))},
@@ -209,7 +210,11 @@ def _with_common_defaults(
     bits = preset.downlink_bits or max(preset.bits, 8 if has_momentum else 1)
     own = given.tables.get("downlink", {})
     downlink: Table = {"delta": True} if bits == 32 and "keep" not in own else {"bits": bits}
+    has_attack, own_estimator = (
+        "kind" in given.tables.get(each, {}) for each in ("attack", "estimator")
+    )
     return {
+        "attack": {"replaces": "message"} if has_attack and not own_estimator else {},
         "devices": _DEADLINE,
         "sampling": {"batch_size": 8},
         "local": {"optimizer": {"clip": 1.0}},

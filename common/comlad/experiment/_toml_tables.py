@@ -12,6 +12,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from comlad.aggregation import AGGREGATORS, Aggregation
 from comlad.attacks import ATTACKS, Attack
+from comlad.audit import Audit
 from comlad.coding import CODINGS
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 from comlad.config import (
@@ -27,15 +28,15 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
+from comlad.engine import AttackTarget, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment._audit_table import Audit
-from comlad.experiment._devices import Devices, Downlink, Local, Sampling
-from comlad.experiment._evaluation import Evaluation
 from comlad.experiment._experiment import Command, Experiment
 from comlad.experiment._presets import PRESETS, Given, fill_in
-from comlad.experiment._privacy_table import Privacy
+from comlad.method import Downlink, Local, Sampling
+from comlad.privacy import Privacy
 from comlad.problems import PROBLEMS, Pretrained
+from comlad.runs import Evaluation
 from comlad.steps import STEPS
 
 # The tables with a `kind`: their registry, and the default kind (None if it is required).
@@ -67,6 +68,13 @@ class _TopLevelKeys:
     name: str = "experiment"
     seed: int = 0
     start_from: str | None = None
+
+
+@dataclass(frozen=True)
+class _AttackKeys:
+    """The keys of [attack] that every kind has."""
+
+    replaces: AttackTarget | None = None
 
 
 @runtime_checkable
@@ -169,6 +177,37 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
         tables["attack"] = ATTACKS.write(experiment.attack)
+        tables["attack"] |= write_fields(_AttackKeys(experiment.attack_target))
+    return tables
+
+
+def read_attack_target(table: Mapping[str, Any]) -> tuple[dict[str, Any], AttackTarget | None]:
+    """Split the key `replaces` off an [attack] table; the other keys belong to its kind."""
+    own = dict(table)
+    shared = {"replaces": own.pop("replaces")} if "replaces" in own else {}
+    return own, read_fields(_AttackKeys, shared).replaces
+
+
+def fixed_settings(experiment: Experiment) -> dict[str, Any]:
+    """The tables of all settings that must not change when a run is resumed.
+
+    The name, the evaluation, the conditions for closing a round and the limits on weights may
+    change. So may the number of rounds, unless it determines the noise of [privacy].
+    """
+    tables = write_experiment(experiment)
+    for key in ("name", "evaluation", *(() if experiment.privacy else ("rounds",))):
+        del tables[key]
+    # If rounds are skipped, the quorum affects the model.
+    skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
+    for key in (
+        "deadline_s",
+        "too_few",
+        "repeats",
+        "samples",
+        "cap",
+        *(() if skips else ["quorum"]),
+    ):
+        tables["devices"].pop(key, None)
     return tables
 
 
@@ -210,6 +249,10 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
     problem = _read_component(tables, "problem")
     if directory is not None and isinstance(problem, _HasPaths):
         problem = problem.resolve_paths(directory)
+    target = None
+    if "attack" in tables and "command" not in tables["attack"]:
+        with error_context("[attack]"):
+            tables["attack"], target = read_attack_target(tables["attack"])
     start_from = keys.start_from and keys.start_from.replace("{seed}", str(keys.seed))
     return Experiment(
         name=keys.name,
@@ -230,6 +273,7 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
         privacy=_read_settings(tables, "privacy") if "privacy" in tables else None,
         step=_read_component(tables, "step"),
         start_from=start_from and str(Path(directory or "", start_from).absolute()),
+        attack_target=target,
         filled_in=filled_in,
     )
 
@@ -350,7 +394,7 @@ def _read_attack(
     table = tables["attack"]
     with error_context("[attack]"):
         if "command" not in table:
-            return ATTACKS.read(_with_known_parameters(table, devices, aggregation))
+            return ATTACKS.read(_with_known_parameters(table, devices, aggregation), ["replaces"])
         attack = read_fields(Command, table)
     program = attack.command[0]
     if directory is not None and "/" in program:  # otherwise it is looked up on the PATH

@@ -14,13 +14,13 @@ from comlad.aggregation import (
     NearestNeighborMixing,
 )
 from comlad.attacks import ATTACKS, ReportsNoEffect
+from comlad.coding import DecodableCoding
 from comlad.compression import RandomSparsification, TopK, chain_stages, mask_scope
 from comlad.datasets import SampleData, weights_by_samples
-from comlad.estimators import Ef14, SparseLoCo, learns_from_messages
+from comlad.estimators import Ef14
 from comlad.experiment._experiment import Command, Experiment
-from comlad.experiment._prepare import Prepared
+from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
-from comlad.problems import rounding_bound
 from comlad.rng import Stream, run_generator
 from comlad.steps import Sgd
 
@@ -112,7 +112,7 @@ def _local_step_warnings(experiment: Experiment) -> Iterator[str]:
     local, step, aggregator = experiment.local, experiment.step, experiment.aggregator
     has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
     estimator, has_steps = experiment.estimator, local.steps > 1 or local.optimizer
-    if has_steps and has_mask and isinstance(estimator, Ef14 | SparseLoCo):
+    if has_steps and has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
         yield (
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "
             f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
@@ -154,7 +154,10 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     if kind not in _COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
     n, f = experiment.devices.participants, experiment.devices.tolerated_per_round
-    rng, density = run_generator(0, Stream.DATA), first.kept_count(prepared.width) / prepared.width
+    rng, density = (
+        run_generator(0, Stream.DATA),
+        first.kept_count(prepared.method.width) / prepared.method.width,
+    )
     vectors = (rng.random((n, 500)) < density) * 1.0
     vectors[0, 0] = 1  # at least one coordinate is sent
     aggregate = experiment.aggregator(vectors, Context(f, rng, tuple(range(n))))
@@ -172,7 +175,8 @@ def _audit_warnings(prepared: Prepared) -> Iterator[str]:
     if experiment.audit is None:
         return
     clips = any(isinstance(each, AdaptiveRobustClipping | Clipping) for each in aggregator.before)
-    if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and prepared.decoder is None:
+    decodes = isinstance(experiment.coding, DecodableCoding)
+    if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
         yield (
             "[audit] with an unclipped mean: one update with a large norm can ruin the model "
             'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
@@ -183,18 +187,18 @@ def _audit_warnings(prepared: Prepared) -> Iterator[str]:
             'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
             'downlink.permutation = "own"'
         )
-    if (optimizer := experiment.local.optimizer) is not None:
-        vectors = len(optimizer.moment_names) + learns_from_messages(experiment.estimator)
-        state = vectors * prepared.width * prepared.dtype.itemsize
+    if experiment.local.optimizer is not None:
+        vectors = experiment.device_state.vectors - len(experiment.estimator.replicated)
+        state = vectors * prepared.method.width * prepared.method.dtype.itemsize
         rounds, participants = experiment.rounds, experiment.devices.participants
         count = experiment.audit.expected_count(rounds, participants)
-        if count * state > (updates := rounds * participants * prepared.max_payload_bytes):
+        if count * state > (updates := rounds * participants * prepared.method.max_payload_bytes):
             yield (
                 f"[audit] uploads {state:,} bytes of device state per audit, so about {count:.0f} "
                 f"audits cost {count * state / updates:.3g} times as much as all updates; on slow "
                 "links, reduce per_round, alert and closing, or use a robust aggregator instead"
             )
-    elif (bound := rounding_bound(prepared.objective, prepared.batch)) > 1e-3:
+    elif (bound := prepared.method.local.rounding) > 1e-3:
         yield (
             f"[audit] cannot distinguish attacks below {bound:.1e} of the largest gradient from "
             "floating-point rounding; a smaller sampling.batch_size lowers this threshold"

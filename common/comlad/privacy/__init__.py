@@ -1,14 +1,38 @@
-"""Differential privacy for each record: clipped gradients with Gaussian noise, and their ε."""
+"""Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant."""
 
 from comlad.privacy._accounting import MAX_EPSILON, MIN_DELTA, epsilon_of, mu_of
-from comlad.privacy._mechanism import Mechanism, SimulatedMechanism, noisy_gradients
+from comlad.privacy._mechanism import (
+    Mechanism,
+    NoisyGradients,
+    SimulatedMechanism,
+    noisy_gradients,
+    with_noise,
+)
+from comlad.privacy._settings import (
+    NO_REPORTS,
+    PRIVATE_ESTIMATORS,
+    PRIVATE_PROBLEMS,
+    SIMULATED,
+    Privacy,
+    check_delta,
+    check_guarantee,
+)
 
 __all__ = [
     "MAX_EPSILON",
     "MIN_DELTA",
+    "NO_REPORTS",
+    "PRIVATE_ESTIMATORS",
+    "PRIVATE_PROBLEMS",
+    "SIMULATED",
     "Mechanism",
+    "NoisyGradients",
+    "Privacy",
     "SimulatedMechanism",
+    "check_delta",
+    "check_guarantee",
     "epsilon_of",
     "mu_of",
     "noisy_gradients",
+    "with_noise",
 ]

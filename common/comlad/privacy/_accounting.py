@@ -1,14 +1,14 @@
 """The exact (ε, δ) of Gaussian noise without sampling.
 
-A sum that one record changes by at most C, with noise of deviation σ C, has µ = 1/σ. Several such
-releases have µ² = Σ 1/σ_t² (Dong, Roth and Su, arXiv 1905.02383, Corollary 3.3), also if each σ_t
-is chosen after the earlier releases, and they stop at a limit (Smith and Thakurta, 2210.17520).
+A sum with sensitivity C and noise of standard deviation σ C has µ = 1/σ. Several such
+releases have µ² = Σ 1/σ_t² (Dong, Roth and Su, arXiv 1905.02383, Corollary 3.3), even if each σ_t
+is chosen adaptively and releases stop at a budget (Smith and Thakurta, 2210.17520).
 """
 
 import math
 from collections.abc import Callable
 
-# The range in which float64 is exact enough for `_delta`.
+# The range in which float64 is accurate enough for `_delta`.
 MAX_EPSILON, MIN_DELTA = 100.0, 1e-15
 _MAX_MU, _MAX_EXPONENT = 30.0, 600.0
 
@@ -34,9 +34,9 @@ def _delta(mu: float, epsilon: float) -> float:
 
 
 def _bisect(holds: Callable[[float], bool], high: float) -> tuple[float, float]:
-    """Two numbers in [0, high], just below and above the one up to which a condition holds."""
+    """Bracket the point in [0, high] up to which a condition holds."""
     low = 0.0
-    # Not to the last bit, in which erfc differs between hosts.
+    # Stop before full precision, because erfc rounds differently on different hosts.
     while high - low > 1e-10 * high:
         middle = (low + high) / 2
         low, high = (middle, high) if holds(middle) else (low, middle)

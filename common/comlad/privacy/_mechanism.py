@@ -1,19 +1,24 @@
-"""The Gaussian mechanism: the vector that takes the place of a device's gradient.
+"""The Gaussian mechanism: a local update that replaces the gradient with a noisy, clipped one.
 
     v = s_k (Σ_j ḡ_j + C σ ξ) + the regularizer's gradient,   ξ ~ N(0, I)
 
-ḡ_j is the gradient of record j, clipped to the length C. Estimator, compressor and rule get only v,
-and what is computed from v tells no more than v.
+ḡ_j is the gradient of record j, clipped to norm C. All later stages see only v, so they are
+post-processing and cannot weaken the guarantee.
 """
 
 from collections.abc import Sequence
-from typing import Any, Protocol, cast
+from dataclasses import dataclass, replace
+from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.estimators import LocalGradient, StateVectors
+from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import ClippingObjective, Objective
 from comlad.rng import Purpose, device_generator, restart
+
+M = TypeVar("M", bound=DeviceMethod)
 
 
 class Mechanism(Protocol):
@@ -30,13 +35,27 @@ class Mechanism(Protocol):
         """Compute v for M devices with these subsets and random keys; a new array (M, Q)."""
 
 
-class SimulatedMechanism:
-    """Noise from the devices' keys: a run can be repeated, and the server can subtract it.
+@dataclass(frozen=True, eq=False, kw_only=True)
+class NoisyGradients(LocalUpdate):
+    """The local update of a private run. Each device has one subset and uses all its records."""
 
-    Args:
-        clip: C.
-        sigma: σ.
-    """
+    mechanism: Mechanism
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        subsets = batch.subsets[:, 0]
+        vectors = self.mechanism(self.objective, batch.model, subsets, batch.keys, batch.round)
+        return [LocalGradient(batch.model, vector) for vector in vectors], [{}] * len(vectors)
+
+
+def with_noise(method: M, mechanism: Mechanism, objective: Objective | None = None) -> M:
+    """The method with noisy gradients as its local update, optionally on a different objective."""
+    local = method.local
+    common = objective or local.objective, local.coding, local.device_count, local.minibatches
+    return replace(method, local=NoisyGradients(*common, mechanism=mechanism))
+
+
+class SimulatedMechanism:
+    """Draws noise from the devices' keys: runs are reproducible, but the server can subtract it."""
 
     def __init__(self, clip: float, sigma: float) -> None:
         self._clip, self._sigma = clip, sigma
@@ -58,7 +77,7 @@ class SimulatedMechanism:
         return noisy_gradients(objective, model, subsets, clips, noise)
 
 
-@np.errstate(all="ignore")  # a gradient that is not finite counts as 0
+@np.errstate(all="ignore")  # a non-finite gradient counts as 0
 def noisy_gradients(
     objective: Objective,
     model: NDArray[Any],
@@ -78,8 +97,8 @@ def noisy_gradients(
     clipping = cast("ClippingObjective", objective)
     vectors = clipping.clipped_gradients(model, subsets, clips) + noise
     vectors *= clipping.scales[subsets, None]
-    # After the noise: the server can make this term so large that the noise would be rounded away,
-    # while the records would decide in which direction their own sum is rounded.
+    # Added after the noise: the server can make this term so large that the noise would be rounded
+    # away, while the records would still decide the direction of rounding.
     if (regularizer := getattr(objective, "regularizer_gradient", None)) is not None:
         vectors += regularizer(model)
     return vectors.astype(objective.dtype, copy=False)

@@ -1,10 +1,9 @@
-"""Memory for large messages and vectors, which is used again or kept in files."""
+"""Memory for large messages and vectors: a pool of reusable blocks, and spooling to files."""
 
 import logging
 import mmap
 import os
 import weakref
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,8 +15,6 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.process.allocator import MAX_KEPT_BYTES
 
 __all__ = [
-    "Patch",
-    "UndoLog",
     "patched",
     "recycled",
     "release",
@@ -28,12 +25,9 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-# Returns a vector with other values at some indices: `patched`, or that of an `UndoLog`.
-Patch = Callable[[NDArray[Any], NDArray[Any], NDArray[Any]], NDArray[Any]]
-
-# So that a model and a message with a dense vector can take each other's block.
+# Extra room that lets a model and a message with a dense vector reuse each other's block.
 _SLACK_BYTES = 2**16
-# To copy a larger share of scattered numbers takes longer than to copy all.
+# Copying a larger share of scattered values is slower than copying all of them.
 _MAX_PATCHED_SHARE = 1 / 16
 _unused: "list[_Block]" = []
 _used: "dict[int, _Block]" = {}  # by the id of their vector
@@ -44,10 +38,10 @@ _spool: Path | None = None
 
 
 def spool_to(directory: Path | None) -> None:
-    """Keep the large buffers of this process in nameless files of a directory; None: in memory.
+    """Keep this process's large buffers in temporary files in a directory, or in memory if None.
 
     Raises:
-        OSError: No file can be made there.
+        OSError: The directory is not writable.
     """
     global _spool  # noqa: PLW0603 (a setting of the process, like those of malloc)
     if directory is not None:
@@ -56,19 +50,24 @@ def spool_to(directory: Path | None) -> None:
 
 
 def reserve(size: int) -> memoryview:
-    """A buffer for a message, not cleared. A large one takes memory only as it is written."""
+    """An uninitialized buffer for a message. A large one uses memory only as it is written."""
     if _spool is not None and size >= _MIN_SPOOLED_BYTES:
         try:
             return memoryview(_mapped_file(_spool, size))
         except OSError as error:  # a device must not be rejected for the server's full disk
-            logger.warning("%d bytes stay in memory: %s: %s", size, _spool, error.strerror)
+            logger.warning(
+                "could not spool %d bytes to %s, so they stay in memory: %s",
+                size,
+                _spool,
+                error.strerror,
+            )
     return recycled(size, np.uint8).data
 
 
 def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
-    """An empty vector; a large one takes the memory of an earlier one of which no view is left.
+    """An uninitialized vector. A large one reuses the memory of a vector that has been freed.
 
-    The system clears new memory, which takes longer than to copy a message into it.
+    The kernel zeroes new memory, which takes longer than copying a message into it.
     """
     if length * np.dtype(dtype).itemsize < MAX_KEPT_BYTES:
         return np.empty(length, dtype)
@@ -76,10 +75,10 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
 
 
 def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
-    """A copy of a vector with other values at some indices; a large one is read-only.
+    """Copy a vector and replace its values at some indices. A large copy is read-only.
 
-    In a series of such copies, each takes the memory of the one before the last, if no view of that
-    is left. Only the numbers at the indices of the last two calls are written then.
+    In a chain of such copies, each reuses the memory of its grandparent once that has been freed.
+    Only the values at the indices of the last two calls then have to be written.
     """
     if vector.nbytes < MAX_KEPT_BYTES:
         copy = vector.copy()
@@ -97,30 +96,6 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
     return copy
 
 
-class UndoLog:
-    """Changes vectors in place, each at most once, and keeps the values that it overwrites."""
-
-    def __init__(self) -> None:
-        self._entries: list[tuple[NDArray[Any], NDArray[Any], NDArray[Any]]] = []
-
-    def patch(
-        self, vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]
-    ) -> NDArray[Any]:
-        """The vector itself with other values at some indices.
-
-        A read-only vector is copied by `patched`, which has made it and has a block for the copy.
-        """
-        if not vector.flags.writeable:
-            return patched(vector, indices, values)
-        self._entries.append((vector, indices, vector[indices]))
-        vector[indices] = values
-        return vector
-
-    def restored(self, vector: NDArray[Any]) -> NDArray[Any]:
-        """A copy of the vector as it was before `patch`; the vector itself if it is unchanged."""
-        return next((patched(*entry) for entry in self._entries if entry[0] is vector), vector)
-
-
 @dataclass(slots=True, eq=False)
 class _Block:
     """The memory of a large vector, whose `successor` differs from it only at `changed`."""
@@ -133,9 +108,9 @@ class _Block:
         return vector is not None and self.successor is not None and self.successor() is vector
 
     def lend(self, length: int, dtype: DTypeLike) -> NDArray[Any]:
-        """A vector in this memory, which is unused again when the last view of it is gone."""
+        """Create a vector in this block, which returns to the pool when its last view is freed."""
         self.successor = self.changed = None
-        # Through a memoryview, or numpy would let views refer to the block and not to the vector.
+        # Without the memoryview, numpy would make views refer to the block instead of the vector.
         vector: NDArray[Any] = np.frombuffer(self.memory.data, dtype, length)
         _used[key := id(vector)] = self
         # Not at exit, when a thread may still read the vector.
@@ -144,7 +119,7 @@ class _Block:
 
 
 def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:
-    """An unused or new block for so many bytes; if possible, the one that precedes a vector."""
+    """Take an unused or new block of this size, preferably the predecessor of a vector."""
     fitting = [each for each in _unused[::-1] if 0 <= len(each.memory) - size <= 2 * _SLACK_BYTES]
     fitting.sort(key=lambda each: (not each.precedes(successor), each.successor is not None))
     for block in fitting:
@@ -156,7 +131,7 @@ def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:
 
 
 def spooled(vector: NDArray[Any]) -> NDArray[Any]:
-    """The vector, or after `spool_to` a large one's copy in a file."""
+    """Move a large vector to a file if spooling is on; otherwise return it unchanged."""
     if _spool is None or vector.nbytes < _MIN_SPOOLED_BYTES:
         return vector
     if _file_of(vector) is None:
@@ -171,7 +146,7 @@ def spooled(vector: NDArray[Any]) -> NDArray[Any]:
 
 
 def release(view: NDArray[Any] | memoryview) -> None:
-    """Leave the pages of a view's file, if it has one, to the system; its contents stay."""
+    """Let the kernel evict the pages of a spooled view. Its contents remain in the file."""
     if _spool is not None and (file := _file_of(view)) is not None:
         file.madvise(mmap.MADV_DONTNEED)
 
@@ -186,7 +161,7 @@ def _mapped_file(directory: Path, size: int) -> mmap.mmap:
     from tempfile import TemporaryFile  # only a server spools
 
     if not hasattr(os, "posix_fallocate"):
-        raise OSError("needs Linux")
+        raise OSError("spooling requires Linux")
     with TemporaryFile(dir=directory) as file:
         # Otherwise a write to the mapping on a full disk would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)

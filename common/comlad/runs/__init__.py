@@ -12,13 +12,14 @@ from comlad.runs._bytes import (
     MessagePart,
     Traffic,
     alike_streams,
+    overhead,
 )
 from comlad.runs._device_table import BYTE_UNITS, device_table
+from comlad.runs._evaluation import Evaluation
 from comlad.runs._findings import AuditRecord, Finding
 from comlad.runs._metrics import (
     Estimates,
     Metrics,
-    evaluate_model,
     finite,
     metrics_from_json,
     metrics_to_json,
@@ -33,7 +34,7 @@ from comlad.runs._records import (
     read_participation,
 )
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
-from comlad.runs._summary import check_steps, made_no_step, model_sha256, privacy_promise, summarise
+from comlad.runs._summary import check_steps, made_no_step, model_sha256
 from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals
 
 __all__ = [
@@ -48,6 +49,7 @@ __all__ = [
     "DeviceStatus",
     "Direction",
     "Estimates",
+    "Evaluation",
     "Finding",
     "Layer",
     "MessagePart",
@@ -63,17 +65,15 @@ __all__ = [
     "alike_streams",
     "check_steps",
     "device_table",
-    "evaluate_model",
     "finite",
     "made_no_step",
     "measure_replies",
     "metrics_from_json",
     "metrics_to_json",
     "model_sha256",
+    "overhead",
     "printable",
-    "privacy_promise",
     "read_participation",
     "read_summary",
     "reading",
-    "summarise",
 ]

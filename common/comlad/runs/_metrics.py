@@ -1,14 +1,13 @@
 """Metrics of a model, and their keys in rounds.jsonl and summary.json."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.estimators import ESTIMATE, StateVectors
-from comlad.experiment import Prepared, byzantine_devices
+from comlad.estimators import StateVectors
 
 # By name; None for a number that is not finite, which JSON cannot represent.
 Metrics = Mapping[str, float | None]
@@ -27,48 +26,6 @@ class Estimates(NamedTuple):
 
     model: NDArray[np.float64]
     states: Mapping[int, StateVectors]
-
-
-def evaluate_model(
-    prepared: Prepared, model: NDArray[np.float64], estimates: Estimates | None = None
-) -> Metrics:
-    """Evaluate the model on the samples that [evaluation] chooses.
-
-    Args:
-        prepared: The experiment.
-        model: The model.
-        estimates: After the same round; None: before the first one.
-    """
-    if not prepared.is_evaluated:
-        return {}
-    with np.errstate(over="ignore", invalid="ignore"):
-        metrics = dict(prepared.evaluated.evaluate(model))
-        if prepared.experiment.evaluation.gradients:
-            metrics.update(_gradient_metrics(prepared, model, estimates))
-    return {name: finite(float(value)) for name, value in metrics.items()}
-
-
-def _gradient_metrics(
-    prepared: Prepared, model: NDArray[np.float64], estimates: Estimates | None
-) -> Iterator[tuple[str, float]]:
-    """The norm of the mean gradient, and the mean squared error of the estimates.
-
-    Of the honest devices' data if every device keeps one subset and the Byzantine devices stay the
-    same, as in federated learning; else of all data.
-    """
-    experiment = prepared.experiment
-    subsets = np.arange(experiment.devices.count)
-    keeps_one = getattr(experiment.coding, "tasks", None) == "fixed" and prepared.load == 1
-    if keeps_one and not experiment.devices.redraw:
-        byzantine = byzantine_devices(experiment.devices, experiment.seed)
-        subsets = np.array([device for device in subsets if device not in byzantine])
-        states = {} if estimates is None else estimates.states
-        vectors = [states.get(device, {}).get(ESTIMATE) for device in subsets.tolist()]
-        if estimates is not None and all(vector is not None for vector in vectors):
-            errors = np.array(vectors) - prepared.objective.gradients(estimates.model, subsets)
-            yield "estimate_error", float((errors**2).sum(axis=1).mean())
-    mean = prepared.objective.gradients(model, subsets).mean(axis=0, dtype=np.float64)
-    yield "gradient_norm", float(np.sqrt((mean**2).sum()))
 
 
 def finite(number: float) -> float | None:

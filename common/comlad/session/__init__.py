@@ -1,15 +1,7 @@
-"""A whole run: the server's side of it, its simulation in one process, and snapshots."""
+"""A whole run: the server's sequence of rounds, its simulation in one process, and snapshots."""
 
-from comlad.session._session import ClosedRound, OpenRound, Session
+from comlad.session._session import ClosedRound, Job, OpenRound, Session
 from comlad.session._simulation import Simulation, simulate
-from comlad.session._snapshot import Snapshot, fixed_settings
+from comlad.session._snapshot import Snapshot
 
-__all__ = [
-    "ClosedRound",
-    "OpenRound",
-    "Session",
-    "Simulation",
-    "Snapshot",
-    "fixed_settings",
-    "simulate",
-]
+__all__ = ["ClosedRound", "Job", "OpenRound", "Session", "Simulation", "Snapshot", "simulate"]

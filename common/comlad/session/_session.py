@@ -1,278 +1,203 @@
-"""The server's side of a whole run, without clock, files or connections.
+"""The server's side of a whole run, without clocks, files or connections.
 
-session = Session(prepared)
+session = Session(job)
 opened = session.open_round()
-...                                     # pass replies to opened.inbox
-closed = session.close_round(opened)    # update the model; the next round may open
-...                                     # with [audit]: compute and conclude closed.audit
-record = session.record(closed)         # evaluate the model, if that is due
+...                                     # pass the devices' messages to opened.inbox
+closed = session.close_round(opened)    # updates the model; the next round may now open
+...                                     # let hooks finish their work on the closed round
+record = session.record(closed)         # evaluates the model if that is due
 """
 
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
-from numpy.random import Generator
-from numpy.typing import NDArray
 
-from comlad.audit import AuditedReplies, Auditor, RoundAudit
 from comlad.engine import (
+    Cohort,
     DeviceStates,
+    HookState,
     Outcome,
     Replies,
+    Roster,
+    RoundHook,
     RoundPlan,
     ServerState,
     close_round,
-    first_samples,
-    initial_state,
     plan_round,
-    weight_shortfall,
 )
-from comlad.estimators import StateVectors, can_recover_fully
-from comlad.experiment import Prepared, draw_participants
-from comlad.problems import PROBLEMS
-from comlad.process.memory import Patch, UndoLog, patched
+from comlad.errors import RoundError
+from comlad.estimators import StateVectors, Vector
+from comlad.method import Method
 from comlad.runs import (
     ByteCount,
     Estimates,
+    Evaluation,
     Metrics,
     Participation,
-    ReplyMeasures,
     RoundRecord,
     Totals,
-    evaluate_model,
     finite,
     measure_replies,
-    summarise,
 )
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast, Inbox
 
 
-class OpenRound:
-    """A round that is open: its plan, replies and bytes.
-
-    Args:
-        prepared: The experiment.
-        state: The server's state before the round.
-        previous: The previous plan, if the broadcast may contain only the change of its model.
-        participants: The ids of the devices that take part, ascending; None: all.
-        auditor: That of a run with [audit].
-        out: The ids of the devices that were out of the run in the round before.
-    """
-
-    # Numbers of samples by device id, as in `Participation`: to be set before the round closes.
-    samples: Mapping[int, int] = MappingProxyType({})
-    held_out: Mapping[int, int] = MappingProxyType({})
-
-    def __init__(
-        self,
-        prepared: Prepared,
-        state: ServerState,
-        previous: RoundPlan | None,
-        participants: tuple[int, ...] | None = None,
-        auditor: Auditor | None = None,
-        *,
-        out: Collection[int] = (),
-    ) -> None:
-        self.plan = plan_round(prepared, state, participants, out)
-        self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
-        self.recovered: set[int] = set()  # devices that fetched their estimator state
-        experiment = prepared.experiment
-        self.measures_replies = experiment.evaluation.measures_replies(
-            state.round + 1, experiment.rounds
-        )
-        # By the devices of a stream, seconds from the broadcast to their reply; empty without one.
-        self.reply_seconds: dict[tuple[int, ...], float] = {}
-        self.broadcast = Broadcast(self.plan, experiment.downlink, previous)
-        self.byte_count = ByteCount(experiment.devices.count)
-        self.replies = (
-            Replies(prepared, self.plan)
-            if auditor is None
-            else auditor.replies(self.plan, state, self.recovered)
-        )
-        self.inbox = Inbox(self.replies, self.byte_count)
-        self._prepared, self._first_samples = prepared, state.samples
-
-    def shortfall(self, stated: Mapping[int, int]) -> str | None:
-        """The reason why the accepted replies are too few to close the round, or None.
-
-        Args:
-            stated: By device id, the number of samples that it states now.
-        """
-        samples = first_samples(self._prepared, self._first_samples, stated)
-        return self.replies.shortfall() or weight_shortfall(self.replies, samples)
-
-    def reject_as(self, participation: Participation) -> None:
-        """Reject the replies, and exclude the devices, that a recorded round did."""
-        for device in participation.excluded:
-            self.replies.exclude(device, participation.rejected.get(device, ""))
-        for device, reason in participation.rejected.items():
-            if device not in participation.excluded:
-                self.replies.reject(device, reason)
+class Job(Protocol):
+    """The interface through which a session sees a run; `comlad.experiment.prepare` makes one."""
 
     @property
-    def can_recover_fully(self) -> bool:
-        """Whether devices that lost their estimator state get all of it from the server."""
-        return can_recover_fully(self._prepared.experiment.estimator)
+    def method(self) -> Method: ...
 
-    def participation(self, audit: RoundAudit | None = None) -> Participation:
-        """The devices whose reply is missing or rejected so far, and a concluded audit."""
-        replies = self.replies
-        return Participation(
-            missing=frozenset(replies.missing()),
-            rejected=dict(replies.rejected),
-            recovered=frozenset(self.recovered),
-            participants=self.plan.participants,
-            samples=self.samples,
-            held_out=self.held_out,
-            excluded=frozenset(replies.excluded),
-            audit=None if audit is None else audit.record,
-        )
+    @property
+    def rounds(self) -> int: ...
+
+    @property
+    def evaluation(self) -> Evaluation:
+        """The schedule of evaluations."""
+
+    def initial_model(self) -> Vector:
+        """x_0, shape (Q,)."""
+
+    def roster(self) -> Roster:
+        """Create the roster of a new run."""
+
+    def hooks(
+        self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
+    ) -> Sequence[RoundHook]:
+        """Create the hooks, from their saved states if the run is resumed."""
+
+    def evaluate(self, model: Vector, estimates: Estimates | None = None) -> Metrics:
+        """Evaluate a model. This may run in a different thread."""
+
+    def summarize(
+        self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
+    ) -> dict[str, Any]:
+        """The keys of summary.json that do not depend on the engine."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class ClosedRound:
-    """A round that is closed, to be recorded.
+class OpenRound:
+    """A round that is waiting for replies.
 
-    Args:
-        opened: The round as it was open.
-        state: The server's state after the round.
-        outcome: The outcome of the round.
-        audit: Its audits, to be concluded before it is recorded; None in a run without [audit].
+    Attributes:
+        estimator_states: The server's estimator states before the round, for devices to recover.
+        is_measured: True if the record includes the distance and the duration of each reply.
+        reply_seconds: The time from the broadcast to the reply, by the devices of each stream.
     """
+
+    def __init__(
+        self, replies: Replies, broadcast: Broadcast, state: ServerState, is_measured: bool
+    ) -> None:
+        self.replies, self.broadcast, self.is_measured = replies, broadcast, is_measured
+        self.plan: RoundPlan = replies.plan
+        self.cohort: Cohort = replies.cohort
+        self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
+        self.reply_seconds: dict[tuple[int, ...], float] = {}
+        self.byte_count = ByteCount(replies.method.device_count)
+        self.inbox = Inbox(replies, self.byte_count)
+
+    def replay(self, recorded: Participation) -> None:
+        """Exclude the devices and reject the replies that a recorded round did."""
+        for device in recorded.excluded:
+            self.cohort.exclude(device, recorded.rejected.get(device, ""))
+        for device in recorded.rejected.keys() & self.cohort.missing:
+            self.cohort.reject(device, recorded.rejected[device])
+
+
+class ClosedRound(NamedTuple):
+    """A round that has closed but is not yet recorded; `state` is the server's state after it."""
 
     opened: OpenRound
     state: ServerState
     outcome: Outcome
-    audit: RoundAudit | None = None
+
+
+class _Recorded(NamedTuple):
+    """The resumable state of a run after one round."""
+
+    state: ServerState
+    samples: Mapping[int, int]
+    hooks: Mapping[str, HookState]
 
 
 class Session:
-    """Runs the rounds of an experiment, one after the other.
+    """Runs the rounds of a job in sequence, starting from a snapshot if one is given.
 
-    Args:
-        prepared: The experiment.
-        snapshot: The snapshot of an earlier run to continue from.
+    Attributes:
+        failure: The reason why the run ended early; None if it has not.
 
     Raises:
-        ConfigError: The snapshot does not fit the experiment, or its replies cannot be audited.
+        ConfigError: The snapshot does not fit the job, or a hook cannot work with it.
     """
 
-    def __init__(self, prepared: Prepared, snapshot: Snapshot | None = None) -> None:
-        self.failure: str | None = None
-        self._prepared = prepared
+    def __init__(self, job: Job, snapshot: Snapshot | None = None) -> None:
+        self.failure: RoundError | None = None
+        self._job, self.method, self.roster = job, job.method, job.roster()
         if snapshot is None:
-            self.state = initial_state(prepared)
-            self._initial = evaluate_model(prepared, self.state.model)
-            self.totals = Totals(prepared.experiment.devices.count)
+            model = job.initial_model()
+            self.state = ServerState(0, model, sent=self.method.downlink.start(model, {}))
+            self._initial, self.totals = job.evaluate(model), Totals(self.method.device_count)
         else:
-            self.state = snapshot.server_state(prepared)
+            self.state = snapshot.server_state(self.method)
             self._initial, self.totals = snapshot.summary["initial"], snapshot.totals()
-        self.auditor: Auditor | None = None
-        if prepared.experiment.audit is not None:
-            self.auditor = Auditor(prepared, self.state, snapshot.ledger() if snapshot else None)
-        self._recorded_ledger = self._latest_ledger = self.auditor.ledger if self.auditor else None
-        self._out: Collection[int] = self.totals.excluded  # in the last closed round
-        self._diverged = False
-        self._recorded = self.state  # after the last round in the totals
-        self._undo: UndoLog | None = None  # of a later step that has overwritten its models
-        self._latest = self.state  # after the last round that has a record
-        self._evaluated: NDArray[np.float64] | None = None  # until its metrics are added
-        self._previous: RoundPlan | None = None  # kept only if the change of its model may be sent
+            self.roster.samples, self.roster.last_excluded = (
+                snapshot.samples(),
+                self.totals.excluded,
+            )
+        self.hooks = job.hooks(self.roster, self.state, snapshot.hook_states() if snapshot else {})
+        self.is_resumable = True  # false once the model has diverged
+        # After the last round in the totals, and after the last round that has a record.
+        self._recorded = self._latest = self._capture(self.state)
+        self._evaluated: Vector | None = None  # the model whose metrics are pending
+        self._base: RoundPlan | None = None  # the plan from which the next may be a delta
 
     @property
     def rounds(self) -> int:
-        """T, and the rounds that audits have added after a late catch."""
-        return (self.auditor or self._prepared.experiment).rounds
+        """T, plus any rounds that hooks have added."""
+        return max([self._job.rounds, *(hook.rounds for hook in self.hooks)])
 
     @property
     def is_over(self) -> bool:
-        """Whether no round is left, or the run has failed: then `failure` says why."""
         return self.failure is not None or self.state.round >= self.rounds
 
     @property
-    def is_resumable(self) -> bool:
-        """Whether the run can continue from the last recorded round."""
-        return not self._diverged
+    def recorded_model(self) -> Vector:
+        """The model after the last recorded round, which the summary describes."""
+        return self._recorded.state.model
 
-    @property
-    def recorded_model(self) -> NDArray[np.float64]:
-        """The model after the last recorded round, to which the summary belongs."""
-        return self._recorded_state().model
-
-    def set_scales(self, prepared: Prepared) -> None:
-        """Replace the experiment, before the first round, by that of `with_stated_scales`."""
-        self._prepared = prepared
-        self._initial = evaluate_model(prepared, self.state.model)
+    def replace_job(self, job: Job) -> None:
+        """Switch, before the first round, to a job that differs only in how it evaluates."""
+        self._job, self._initial = job, job.evaluate(self.state.model)
 
     def open_round(self, connected: Collection[int] | None = None) -> OpenRound:
-        """Plan the next round.
+        """Plan the next round, drawing its participants from the connected devices."""
+        cohort = self.roster.open(self.state.round, connected)
+        plan = plan_round(self.method, self.state, cohort.participants)
+        for hook in self.hooks:
+            plan = hook.opened(plan, self.state, cohort)
+        broadcast = Broadcast(plan, self.method.downlink.settings, self._base)
+        self._base = broadcast.as_base
+        is_measured = self._job.evaluation.measures_replies(plan.round + 1, self._job.rounds)
+        replies = Replies(self.method, plan, cohort, self.hooks)
+        return OpenRound(replies, broadcast, self.state, is_measured)
 
-        Args:
-            connected: The ids of the devices from which those that take part are drawn, if not all
-                devices do; None: all.
-        """
-        experiment = self._prepared.experiment
-        if self.auditor is not None and experiment.devices.per_round is not None:
-            among = range(experiment.devices.count) if connected is None else connected
-            connected = set(among) - self.auditor.gone(self.state.round)
-        opened = OpenRound(
-            self._prepared,
-            self.state,
-            self._previous,
-            draw_participants(experiment.devices, experiment.seed, self.state.round, connected),
-            self.auditor,
-            out=self._out,
-        )
-        if self._prepared.experiment.downlink.delta:
-            self._previous = opened.plan
-        return opened
-
-    def close_round(
-        self,
-        opened: OpenRound,
-        rng: Generator | None = None,
-        audited: Collection[int] | None = None,
-        *,
-        in_place: bool = False,
-    ) -> ClosedRound:
-        """Aggregate the accepted replies, update the model, and draw the replies to audit.
-
-        Args:
-            opened: The round.
-            rng: For that draw; None: it comes from the run's seed.
-            audited: The ids that a recorded run has drawn.
-            in_place: Whether the caller no longer reads any plan, state or snapshot, so that a step
-                in few coordinates may overwrite the model.
-        """
-        replies, auditor, audit = opened.replies, self.auditor, None
-        draw = None if auditor is None else auditor.draw(opened.plan.round, rng)
-        measured = opened.measures_replies or (draw is not None and draw.needs_distances)
-        patch: Patch = patched
-        # A model whose round is not yet recorded is still being evaluated.
-        if in_place and self._recorded is self.state and _may_step_in_place(self._prepared):
-            self._undo = UndoLog()
-            patch = self._undo.patch
-        self.state, outcome = close_round(
-            self.state, replies, samples=opened.samples, measured=measured, patch=patch
-        )
-        if auditor is not None and draw is not None:
-            assert isinstance(replies, AuditedReplies)
-            self._out = frozenset(replies.excluded)
-            if audited is None:
-                audited = draw.devices(replies.sent, outcome.distances)
-            audit = auditor.begin(replies, audited, self.state)
-        return ClosedRound(opened, self.state, outcome, audit)
+    def close_round(self, opened: OpenRound) -> ClosedRound:
+        """Aggregate the accepted replies and update the model."""
+        measure = any([opened.is_measured, *(hook.closing() for hook in self.hooks)])
+        tally = self.roster.close(opened.cohort)
+        self.state, outcome = close_round(self.state, opened.replies, tally, measure=measure)
+        for hook in self.hooks:
+            hook.closed(self.state, outcome.distances)
+        return ClosedRound(opened, self.state, outcome)
 
     def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
-        """Make the record of a round, evaluate the model if that is due, and add it to the totals.
+        """Create a round's record, evaluate the model if that is due, and update the totals.
 
-        To be called once for each round, in order. A server takes the three steps one by one, so
-        that further rounds can close during the second.
+        Call this once for each round, in order. A server makes the three calls separately, so that
+        further rounds can close during an evaluation.
         """
         record = self.new_record(closed, seconds)
         if self.is_evaluated(closed):
@@ -281,21 +206,26 @@ class Session:
         return record
 
     def is_evaluated(self, closed: ClosedRound) -> bool:
-        """Whether the model after this round is to be evaluated."""
-        experiment, rounds = self._prepared.experiment, closed.state.round
-        return rounds == self.rounds or experiment.evaluation.is_due(rounds, experiment.rounds)
+        """Return True if the model after this round is due for evaluation."""
+        rounds = closed.state.round
+        return rounds == self.rounds or self._job.evaluation.is_due(rounds, self._job.rounds)
 
     def new_record(self, closed: ClosedRound, seconds: float) -> RoundRecord:
-        """The record of a round that took so long, without metrics. It keeps no model alive."""
-        opened, state = closed.opened, closed.state
-        self._latest, self._latest_ledger = state, self.auditor.ledger if self.auditor else None
-        participation = opened.participation(closed.audit)
-        outcome, count = closed.outcome, self.totals.devices
-        replies: ReplyMeasures = {}
-        if opened.measures_replies:
-            accepted = participation.accepted(count)
-            replies = measure_replies(count, accepted, outcome.distances, opened.reply_seconds)
-        sent = opened.byte_count.totals()
+        """Create a round's record without its metrics. The record holds no model."""
+        opened, state, outcome = closed
+        cohort, sent = opened.cohort, opened.byte_count.totals()
+        self._latest = self._capture(state)
+        participation = Participation(
+            missing=frozenset(cohort.missing),
+            rejected=dict(cohort.rejected),
+            recovered=frozenset(cohort.recovered),
+            participants=cohort.participants,
+            samples=cohort.samples,
+            held_out=cohort.held_out,
+            excluded=frozenset(cohort.excluded),
+            **{name: value for hook in self.hooks for name, value in hook.record().items()},
+        )
+        measured = self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds
         return RoundRecord(
             round=state.round - 1,
             update_norm=finite(outcome.update_norm),
@@ -304,7 +234,7 @@ class Session:
             device_bytes=opened.byte_count.by_device(),
             stream_bytes=opened.byte_count.by_stream(),
             framing=opened.byte_count.framing() if "tcp" in sent["up"] else {},
-            replies=replies,
+            replies=measure_replies(*measured) if opened.is_measured else {},
             skipped=outcome.skipped,
             decode_failed=outcome.decode_failed,
             suspects=outcome.suspects,
@@ -313,44 +243,34 @@ class Session:
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
-        """The function that evaluates the model after a round; it may run in another thread.
+        """The function that evaluates the model after a round; it may run in a different thread.
 
         The record with its result must be added before the next call.
         """
-        self._evaluated, estimates = closed.state.model, None
-        if self._prepared.experiment.evaluation.gradients:
-            estimates = Estimates(closed.opened.plan.model, closed.state.estimator_states)
-        return partial(evaluate_model, self._prepared, self._evaluated, estimates)
+        self._evaluated = closed.state.model
+        estimates = self._job.evaluation.estimates(closed.opened.plan, closed.state)
+        return partial(self._job.evaluate, self._evaluated, estimates)
 
     def add(self, record: RoundRecord) -> None:
-        """Add the complete record of the next round to the totals.
+        """Add the next round's complete record to the totals.
 
-        If the model has diverged, the run ends with this round, also if later ones have closed.
+        If the model has diverged, the run ends with this round even if later rounds have closed.
         """
         self.totals.add(record)
         evaluated, self._evaluated = self._evaluated, None
-        if self._latest.round == record.round + 1:
-            self._recorded, self._recorded_ledger = self._latest, self._latest_ledger
-            self._undo = None
+        if self._latest.state.round == record.round + 1:
+            self._recorded = self._latest
         if record.metrics.get("loss", 0.0) is None:
             assert evaluated is not None
-            self._diverged = True
-            self.state = ServerState(record.round + 1, evaluated, samples=self.state.samples)
-            self._recorded, self._undo = self.state, None
-            self.failure = (
-                f"diverged: the loss is no longer finite after round {record.round}: "
-                "try a smaller learning rate"
-            )
+            self.state, self.is_resumable = ServerState(record.round + 1, evaluated), False
+            self._recorded = self._capture(self.state)
+            reason = f"diverged: the loss is not finite after round {record.round}"
+            self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
-        """The state of the run after the last recorded round.
-
-        Args:
-            device_states: The states of all devices after that round, if they are in this process.
-        """
-        state = self._recorded_state()
+        """The run's state after the last recorded round, including in-process devices' states."""
         summary = {"initial": self._initial, "totals": self.totals.to_json()}
-        return Snapshot.of(state, summary, device_states or {}, self._recorded_ledger)
+        return Snapshot.of(*self._recorded, summary, device_states or {})
 
     def summary(
         self, engine: str, wall_seconds: float, versions: Mapping[str, str], strangers: int = 0
@@ -360,30 +280,18 @@ class Session:
         Args:
             engine: "processes" or "inprocess".
             wall_seconds: The duration of all rounds.
-            versions: The versions of programs and libraries that affect the last bits.
+            versions: The versions of the programs and libraries that affect rounding.
             strangers: The number of connections that were rejected before a device joined.
         """
-        summary = summarise(self._prepared, self._recorded_state(), self._initial, self.totals)
+        state, samples, _ = self._recorded
+        summary = self._job.summarize(state, samples, self._initial, self.totals)
         summary["faults"]["strangers"] = strangers
         summary |= {"engine": engine, "wall_seconds": wall_seconds}
         summary["versions"] = {**versions, "numpy": np.__version__}
         if self.failure is not None:
-            summary["stopped"] = self.failure
+            summary["stopped"] = str(self.failure)
         return summary
 
-    def _recorded_state(self) -> ServerState:
-        """Restore `_recorded` if the next round has stepped in place, and return it."""
-        state, undo = self._recorded, self._undo
-        if undo is not None:
-            sent = state.sent and replace(state.sent, model=undo.restored(state.sent.model))
-            state = replace(state, model=undo.restored(state.model), sent=sent)
-            self._recorded, self._undo = state, None
-        return state
-
-
-def _may_step_in_place(prepared: Prepared) -> bool:
-    """Check that no part of a run reads x_t after the step. A plug-in may keep any model."""
-    experiment = prepared.experiment
-    if experiment.audit is not None or experiment.downlink.delta or experiment.evaluation.gradients:
-        return False
-    return type(experiment.problem) in PROBLEMS.builtin.values()
+    def _capture(self, state: ServerState) -> _Recorded:
+        hooks = {hook.name: hook.state() for hook in self.hooks}
+        return _Recorded(state, self.roster.samples, hooks)

@@ -1,186 +1,149 @@
 """A whole run in one process: the server's session and all devices, without a network.
 
-The model is bit-identical to that of a networked run, and the same bytes of messages are counted.
+The model is bit-identical to that of a networked run, and the same message bytes are counted.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Protocol
 
-from comlad.audit import Auditor, CommittedStates
 from comlad.compression import Payload
 from comlad.engine import (
     Assignment,
+    DeviceGroup,
     DeviceStates,
     Outcome,
     ServerState,
+    byzantine_devices,
     device_messages,
-    local_group,
+    process_groups,
     recover_states,
     states_after_round,
 )
 from comlad.errors import RoundError
-from comlad.experiment import Prepared, process_groups
-from comlad.runs import AuditRecord, Direction, Participation, RoundRecord
-from comlad.session._session import ClosedRound, OpenRound, Session
+from comlad.runs import Participation, RoundRecord
+from comlad.session._session import ClosedRound, Job, OpenRound, Session
+from comlad.session._simulated_hooks import simulated_hooks
 from comlad.session._snapshot import Snapshot
-from comlad.wire import count_state_message, encode_state_request, state_chunks
 
 Observer = Callable[[Assignment, Sequence[Payload | None]], object]
 
 
-class Simulation:
-    """Runs the rounds of an experiment with all its devices in this process.
+class SimulatedJob(Job, Protocol):
+    """A job whose devices can run in this process."""
 
-    Limit BLAS to one thread, as in any run: the number of threads changes the last bits.
+    @property
+    def samples(self) -> Mapping[int, int]:
+        """The sample count that each device claims; empty if replies are unweighted."""
+
+    @property
+    def shares_initial_model(self) -> bool:
+        """True if devices can compute x_0 themselves."""
+
+    def device_group(self) -> DeviceGroup:
+        """Create all N devices; raises ConfigError if they cannot run in this process."""
+
+
+class Simulation:
+    """Runs a job with all its devices in this process.
+
+    Limit BLAS to one thread, as in any run, because the number of threads changes the rounding.
 
     Args:
-        prepared: The experiment.
-        per_process: Devices per process in the networked run; affects only the byte counts.
-        participation: To repeat a recorded run: for each round, which replies were missing or
-            rejected, the devices' weights, and what audits found. None: all are accepted.
-        snapshot: The snapshot of an earlier run to continue from.
+        job: The run.
+        per_process: The number of devices per simulated process; affects only the byte counts.
+        participation: Replays a recorded run: each round's missing and rejected replies, sample
+            counts and findings. By default every reply arrives.
+        snapshot: The snapshot from which the run resumes.
         observe: Called in every round with the assignment of all devices and their payloads.
 
+    Attributes:
+        recorded: The number of recorded rounds; None while a round is being recorded.
+
     Raises:
-        ConfigError: The attack is an external program, or the snapshot does not fit the experiment.
+        ConfigError: The attack is an external program, or the snapshot does not fit the job.
     """
 
     def __init__(
         self,
-        prepared: Prepared,
+        job: SimulatedJob,
         *,
         per_process: int = 1,
         participation: Sequence[Participation] | None = None,
         snapshot: Snapshot | None = None,
-        observe: Observer | None = None,
+        observe: Observer = lambda *_: None,
     ) -> None:
-        devices = prepared.experiment.devices
-        self.session = Session(prepared, snapshot)
-        self._group = local_group(prepared)
+        self.session = session = Session(job, snapshot)
+        self._group, self._samples = job.device_group(), job.samples
         self._states: DeviceStates = {} if snapshot is None else snapshot.device_states()
-        self._recorded_states = self._states  # after the last recorded round
-        honest, byzantine = process_groups(devices, prepared.experiment.seed, per_process)
+        self._recorded_states = self._states
+        honest, byzantine = process_groups(session.roster.devices, job.method.seed, per_process)
         self._processes = (*honest, *byzantine)
-        self._participation, self._observe = participation, observe
-        self._samples = prepared.samples
-        self._committed = CommittedStates() if prepared.commitment_bytes else None
-        self._gone: set[int] = set()  # devices that audits have excluded
-        # The rounds of a recorded run did close, even if below the quorum.
-        self._may_close = participation is not None or devices.skips_rounds
-        downlink = prepared.experiment.downlink
-        self._sends_changes = downlink.delta or downlink.bits is not None
+        self._replayed, self._observe = participation, observe
+        self._hooks = simulated_hooks(session, self._processes)
         # The `Broadcast.model_id` of the model that each process has.
-        self._models = dict.fromkeys(self._processes, _known_model(prepared, self.session.state))
-        # The number of recorded rounds; None while one is being recorded.
-        self.recorded: int | None = self.session.state.round
+        self._models = dict.fromkeys(self._processes, _known_model(job, session))
+        self.recorded: int | None = session.state.round
 
     def run_round(self) -> ClosedRound:
-        """Run the next round.
+        """Run the next round; raises RoundError if too few replies are accepted."""
+        session, round = self.session, self.session.state.round
+        if self._replayed is not None and round >= len(self._replayed):
+            raise RoundError(f"the recorded run was stopped after {round} rounds", code="stopped")
+        recorded = Participation() if self._replayed is None else self._replayed[round]
+        self._disconnect(session.roster.departed(round))
+        opened = session.open_round(recorded.participants)
+        opened.replay(recorded)
 
-        Raises:
-            RoundError: Too few replies were accepted.
-        """
-        round, auditor = self.session.state.round, self.session.auditor
-        if self._participation is not None and round >= len(self._participation):
-            raise RoundError(f"the recorded run was stopped after {round} rounds")
-        if auditor is not None and len(auditor.out) > len(self._gone):
-            self._disconnect(auditor.gone(round))
-        participation = (
-            Participation() if self._participation is None else self._participation[round]
-        )
-        opened = self.session.open_round(participation.participants)
-        plan, replies = opened.plan, opened.replies
-        before = recover_states(
-            self._group.estimator,
-            plan,
-            opened.estimator_states,
-            self._states,
-            participation.recovered,
-        )
-        opened.recovered.update(
-            i for i, state in before.items() if state is not self._states.get(i)
-        )
-        assignment = plan.assignment_for(self._group.devices)
-        group = self._group.of_slots(assignment.slots)
-        payloads, after = (
-            device_messages(group, assignment, before) if group.devices else ([], before)
-        )
-        if self._observe is not None:
-            self._observe(assignment, payloads)
-        if self._committed is not None:
-            payloads = self._committed.commit(group, payloads, before, after)
-        if len(payloads) < len(plan.tasks):
-            sent = dict(zip(group.devices, payloads, strict=True))
-            payloads = [sent.get(device) for device in range(len(plan.tasks))]
-        opened.reject_as(participation)
-        if left_out := participation.missing | participation.rejected.keys():
-            payloads = [None if i in left_out else p for i, p in enumerate(payloads)]
-        self._deliver(opened, payloads)
-        if (
-            self._samples and participation.samples
-        ):  # as recorded: none of devices that never joined
-            own = {device: self._samples[device] for device in replies.accepted}
-            opened.samples = {**own, **participation.samples}
-        elif self._samples:
-            opened.samples = self._samples
-        if not self._may_close and (shortfall := opened.shortfall(opened.samples)) is not None:
-            raise RoundError(f"round {plan.round}: {shortfall}")
-        recorded = participation.audit
-        closed = self.session.close_round(opened, audited=recorded.audited if recorded else None)
-        if auditor is not None:
-            self._audit(auditor, closed, recorded)
-        self._states = states_after_round(before, after, closed.state, participation.missing)
+        before = self._states_before(opened, recorded)
+        payloads, after = self._compute(opened, before)
+        absent = recorded.missing | recorded.rejected.keys()
+        count = session.method.device_count
+        self._deliver(opened, [None if i in absent else payloads.get(i) for i in range(count)])
+        opened.cohort.samples = self._claimed_samples(opened, recorded)
+
+        # The rounds of a recorded run did close, even below the quorum.
+        may_close = self._replayed is not None or session.roster.devices.skips_rounds
+        if not may_close and (too_few := session.roster.shortfall(opened.cohort)):
+            raise RoundError(f"round {round}: {too_few.reason}", code=too_few.code)
+        for hook in self._hooks:
+            hook.closing(recorded)
+        closed = session.close_round(opened)
+        for hook in self._hooks:
+            hook.closed(closed, recorded)
+        self._states = states_after_round(before, after, closed.state, recorded.missing)
         return closed
 
     def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
-        """Evaluate the model after a round if that is due; returns its record, with these seconds.
-
-        To be called after `run_round`, before the next one.
-        """
+        """Record the round that `run_round` returned, and evaluate the model if that is due."""
         self.recorded = None
         record = self.session.record(closed, seconds)
-        self._recorded_states = self._states
-        self.recorded = closed.state.round
+        self._recorded_states, self.recorded = self._states, closed.state.round
         return record
 
     def snapshot(self) -> Snapshot:
-        """The state of server and devices after the last recorded round."""
+        """The state of the server and the devices after the last recorded round."""
         assert self.recorded is not None
         return self.session.snapshot(self._recorded_states)
 
-    def _audit(self, auditor: Auditor, closed: ClosedRound, recorded: AuditRecord | None) -> None:
-        """Audit a round; the findings of a recorded run replace those of this one."""
-        audit, byte_count = closed.audit, closed.opened.byte_count
-        assert audit is not None
-        while not audit.is_complete:
-            states = {}
-            for request in audit.wanted():
-                assert self._committed is not None
-                device = request.device
-                states[device] = self._committed.find(*request)
-                stream = next(devices for devices in self._processes if device in devices)
-                asked = encode_state_request(request)
-                count_state_message(byte_count, Direction.DOWN, stream, device, asked)
-                for chunk in state_chunks(request, states[device]):
-                    count_state_message(byte_count, Direction.UP, stream, device, chunk)
-            audit.compute(states)
-        if recorded is None:
-            auditor.conclude(audit)
-        else:
-            auditor.add(recorded.findings)
-            model, replies = audit.digests()
-            audit.record = replace(recorded, model_sha256=model, replies_sha256=replies)
+    def _states_before(self, opened: OpenRound, recorded: Participation) -> DeviceStates:
+        estimator, known = self.session.method.estimator, opened.estimator_states
+        states = recover_states(estimator, opened.plan, known, self._states, recorded.recovered)
+        opened.cohort.recovered.update(i for i in states if states[i] is not self._states.get(i))
+        return states
 
-    def _disconnect(self, gone: set[int]) -> None:
-        """End the processes whose devices are all out, and stop their attacks."""
-        self._gone, group = gone, self._group
-        self._processes = tuple(each for each in self._processes if not gone.issuperset(each))
-        assert group.secrets is not None
-        # An omniscient attacker goes on to compute the others.
-        idle = (group.secrets.always_byzantine or frozenset()).difference(*self._processes)
-        self._group = group.of_slots(
-            [i for i, each in enumerate(group.devices) if each not in idle]
-        )
+    def _compute(
+        self, opened: OpenRound, before: DeviceStates
+    ) -> tuple[dict[int, Payload | None], DeviceStates]:
+        """The payloads by device id, and the devices' states after sending them."""
+        assignment = opened.plan.assignment_for(self._group.devices)
+        group = self._group.of_slots(assignment.slots)
+        if not group.devices:
+            return {}, before
+        payloads, after = device_messages(group, assignment, before)
+        self._observe(assignment, payloads)
+        for hook in self._hooks:
+            payloads = hook.replied(group.devices, payloads, before, after)
+        return dict(zip(group.devices, payloads, strict=True)), after
 
     def _deliver(self, opened: OpenRound, payloads: Sequence[Payload | None]) -> None:
         """Pass the payloads to the server, and count the bytes of broadcasts and replies."""
@@ -189,25 +152,43 @@ class Simulation:
             processes = [devices for devices in processes if opened.plan.slots_for(devices) != ()]
         opened.broadcast.count_simulated(processes, self._models, opened.byte_count)
         opened.inbox.receive_simulated(processes, payloads)
-        if self._sends_changes:
-            self._models |= dict.fromkeys(processes, opened.broadcast.model_id)
+        self._models |= dict.fromkeys(processes, opened.broadcast.model_id)
+
+    def _claimed_samples(self, opened: OpenRound, recorded: Participation) -> Mapping[int, int]:
+        if not (self._samples and recorded.samples):
+            return self._samples
+        # In a recorded run, devices that never joined have claimed nothing.
+        return {**{i: self._samples[i] for i in opened.cohort.accepted}, **recorded.samples}
+
+    def _disconnect(self, departed: set[int]) -> None:
+        """End the processes whose devices are all banned, and stop their attacks."""
+        if not departed or not any(map(departed.issuperset, self._processes)):
+            return
+        self._processes = tuple(each for each in self._processes if not departed.issuperset(each))
+        # Banned honest devices are still computed, because an omniscient attacker simulates them.
+        devices, seed = self.session.roster.devices, self.session.method.seed
+        attackers = frozenset() if devices.redraw else byzantine_devices(devices, seed)
+        idle = attackers.difference(*self._processes)
+        slots = [slot for slot, device in enumerate(self._group.devices) if device not in idle]
+        self._group = self._group.of_slots(slots)
 
 
-def _known_model(prepared: Prepared, state: ServerState) -> int | None:
-    """The id of the model with which all devices join: x_0, or that of the round before."""
-    sent, experiment = state.sent, prepared.experiment
+def _known_model(job: SimulatedJob, session: Session) -> int | None:
+    """The id of the model with which all devices join: x_0, or that of the previous round."""
+    sent = session.state.sent
     if sent is None:
         return None
-    if not state.round:
-        return sent.id if experiment.start_from is None else None
-    return sent.updates[-1].base if sent.updates and experiment.devices.per_round is None else None
+    if not session.state.round:
+        return sent.id if job.shares_initial_model else None
+    has_all = session.roster.devices.per_round is None
+    return sent.updates[-1].base if sent.updates and has_all else None
 
 
 def simulate(
-    prepared: Prepared, observe: Observer | None = None
+    job: SimulatedJob, observe: Observer = lambda *_: None
 ) -> Iterator[tuple[ServerState, Outcome]]:
-    """Yield the server's state and the outcome after each round; nothing is recorded."""
-    simulation = Simulation(prepared, observe=observe)
+    """Yield the server's state and the outcome after each round, without recording anything."""
+    simulation = Simulation(job, observe=observe)
     while not simulation.session.is_over:
         closed = simulation.run_round()
         yield closed.state, closed.outcome

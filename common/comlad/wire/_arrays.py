@@ -12,7 +12,8 @@ from numpy.typing import DTypeLike
 
 from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import TRAINED_ROUNDS, StateVectors
+from comlad.estimators import StateVectors
+from comlad.method import TRAINED_ROUNDS
 from comlad.problems import Arrays
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse

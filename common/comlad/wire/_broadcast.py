@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.compression import Buffer, encode_indices
-from comlad.engine import MASK_KEY_BYTES, RoundPlan
-from comlad.experiment import Downlink
+from comlad.engine import RoundPlan
+from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import (
@@ -53,8 +53,8 @@ class Broadcast:
     Args:
         plan: The round's; its model must not change until all messages are made.
         downlink: The [downlink] table.
-        previous: The previous plan. With [downlink] delta, a stream that has received it gets only
-            the changed coordinates of the model, if that is shorter.
+        previous: The `as_base` of the previous broadcast. A stream that has received that plan gets
+            only the changed coordinates of the model, if that is shorter.
     """
 
     def __init__(
@@ -69,11 +69,13 @@ class Broadcast:
         self._plan = plan
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the model that they change
-        if previous is not None and downlink.delta:
+        if previous is not None:
             change = _encode_shared(plan, downlink, previous)
             if total_size(change.pieces) < total_size(self._full.pieces):
                 self._changes[previous.plan_id] = change
         self._own_payload, self._own_sizes = _own_bytes(plan)
+        # The plan from which the next broadcast may be a delta. None lets the model be freed.
+        self.as_base = plan if downlink.delta else None
 
     def messages(
         self, stream: _Stream, last_sent: int | None, byte_count: Callable[[], ByteCount]

@@ -1,6 +1,6 @@
 """Receive the replies of device processes: parse their messages, and count the bytes.
 
-The bytes of each device's vector go on to `Replies.accept` in `engine/_replies.py`. A message that
+The bytes of each device's vector go on to `Replies.accept_all`. A message that
 is not accepted gets a Rejection with the reason; none can raise an exception here.
 """
 
@@ -41,7 +41,7 @@ class Inbox:
 
     def __init__(self, replies: Replies, byte_count: ByteCount) -> None:
         self.replies = replies
-        self._prepared, self._plan = replies.prepared, replies.plan
+        self._plan = replies.plan
         self._byte_count = byte_count
         self._rejections: Counter[_Stream] = Counter()
         self._uploads = Uploads(self._plan.plan_id)
@@ -64,16 +64,14 @@ class Inbox:
         finally:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
         del reply, parsed  # of a large model, copies in `parts` and these would take much memory
-        rejected = []
-        for slot, values, indices in parts:
-            try:
-                if slot >= len(stream):
-                    reason = f"slot {slot}: the stream joined with {len(stream)}"
-                    raise StrayError(reason, Status.NOT_FOUND)
-                self.replies.accept(stream[slot], values, indices)
-            except Exception as error:
-                rejected.append(self._reject(stream, slot, error))
-        return rejected
+        own = [part for part in parts if part[0] < len(stream)]
+        failed = self.replies.accept_all([(stream[slot], v, i) for slot, v, i in own])
+        rejections = [self._reject(stream, own[i][0], error) for i, error in failed.items()]
+        for slot, _, _ in parts:
+            if slot >= len(stream):
+                reason = f"there is no slot {slot}: the stream has {len(stream)} devices"
+                rejections.append(self._reject(stream, slot, StrayError(reason, Status.NOT_FOUND)))
+        return rejections
 
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
@@ -82,9 +80,9 @@ class Inbox:
             if not is_joined and (chunk := view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)):
                 return self._join(stream, chunk, bound)
             # A view keeps its whole message in memory, which a stream may cause once in a round.
-            may_view = len(data) >= _LONG_BYTES * len(stream) and not self.replies.any_replied(
+            may_view = len(data) >= _LONG_BYTES * len(
                 stream
-            )
+            ) and not self.replies.cohort.any_replied(stream)
             if may_view and (viewed := view_reply(data, len(stream))) is not None:
                 pairs = zip(viewed[0].parts, viewed[1], strict=True)
                 return viewed[0], [(part.slot, values, part.indices) for part, values in pairs]
@@ -103,7 +101,7 @@ class Inbox:
 
     def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         is_first = chunk.plan_id == self._plan.plan_id and not chunk.offset
-        if is_first and self.replies.all_replied(stream):  # before it takes memory
+        if is_first and self.replies.cohort.all_replied(stream):  # before it takes memory
             self._uploads.fail(stream)
             raise self.replies.not_expected(stream[0])
         whole = self._uploads.add(stream, chunk, bound)
@@ -135,7 +133,7 @@ class Inbox:
             slot = None
         else:
             for device in stream if slot is None else (stream[slot],):
-                self.replies.reject(device, str(error))
+                self.replies.reject(device, error)
         self._rejections[stream] += 1
         rejection = encode_rejection(self._plan.round, slot, error.status, str(error))
         self._byte_count.add_message(Direction.DOWN, [stream], len(rejection))
@@ -162,8 +160,9 @@ class Inbox:
             streams: The processes.
             payloads: By device id; None for a device that sends no reply.
         """
-        limit = min(each.max_bytes(self._prepared.width) for each in self._prepared.compressors)
-        limit += self._prepared.commitment_bytes
+        method, senders = self.replies.method, list[tuple[_Stream, int]]()
+        limit = min(each.max_bytes(method.width) for each in method.possible_compressors)
+        limit += method.trailer_bytes
         sizes = [p and (len(p.value_bytes), len(p.index_bytes)) for p in payloads]
         for alike in alike_streams(streams, sizes):
             parts = [
@@ -180,13 +179,11 @@ class Inbox:
             for chunk in chunks:
                 self._byte_count.add_message(Direction.UP, alike, chunk)
             self._byte_count.add_message(Direction.UP, alike, last, parts=parts)
-            for stream, slot in product(alike, [part.slot for part in parts]):
-                payload = payloads[stream[slot]]
-                assert payload is not None  # it has a part
-                try:
-                    self.replies.accept(stream[slot], payload.value_bytes, payload.index_bytes)
-                except Exception as error:
-                    self._reject(stream, slot, error)
+            senders += product(alike, [part.slot for part in parts])
+        sent = [(stream[slot], payloads[stream[slot]]) for stream, slot in senders]
+        replies = [(i, each.value_bytes, each.index_bytes) for i, each in sent if each]
+        for position, error in self.replies.accept_all(replies).items():
+            self._reject(*senders[position], error)
 
     def _messages(
         self, stream: _Stream, payloads: Sequence[Payload | None]

@@ -7,9 +7,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Payload, decode_indices, mask_for, mask_scope
-from comlad.engine import MASK_KEY_BYTES, MAX_UPDATES, SentModel, add_change, model_checksum
 from comlad.errors import MessageError
-from comlad.experiment import Downlink
+from comlad.method import (
+    MASK_KEY_BYTES,
+    MAX_UPDATES,
+    Downlink,
+    SentModel,
+    add_change,
+    model_checksum,
+)
 from comlad.problems import Objective
 from comlad.rng import keyed_generator
 from comlad.v1 import training_pb2 as pb

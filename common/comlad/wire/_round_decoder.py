@@ -9,9 +9,9 @@ from google.protobuf.message import DecodeError
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.compression import decode_indices, mask_scope
-from comlad.engine import MASK_KEY_BYTES, Assignment, LastAccepted, split_keys
+from comlad.engine import Assignment, LastAccepted
 from comlad.errors import MessageError
-from comlad.estimators import keeps_device_state
+from comlad.method import MASK_KEY_BYTES, split_keys
 from comlad.process.memory import patched
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
@@ -54,7 +54,7 @@ class RoundDecoder:
         scope = mask_scope(welcome.compressor)
         self._common_key_bytes = MASK_KEY_BYTES if scope == "round" else 0
         self._key_bytes = MASK_KEY_BYTES if scope == "device" else 0  # of each device
-        self._has_state = keeps_device_state(welcome.estimator)
+        self._has_state = welcome.device_state.on_devices
         # The tag and length of a model in each type.
         self._model_heads = [
             (field_head(MODEL_FIELDS[name], sent.itemsize * self._dimension), sent)

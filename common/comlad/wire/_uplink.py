@@ -7,7 +7,7 @@ from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer, Payload
 from comlad.engine import Assignment, Replies, RoundPlan
-from comlad.experiment import Prepared
+from comlad.method import Method
 from comlad.runs import MessagePart
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_field, split_message
@@ -83,21 +83,21 @@ def part_size(slot: int, values: int, indices: int) -> MessagePart:
 
 def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
     """The largest size in bytes of a reply in this round, by the process of these devices."""
-    width, compressors = replies.prepared.width, replies.compressors
-    more = _FRAMING + replies.prepared.commitment_bytes
+    width, compressors = replies.method.width, replies.compressors
+    more = _FRAMING + replies.method.trailer_bytes
     return sum([compressors[device].max_bytes(width) + more for device in devices]) + _FRAMING
 
 
-def reply_bound(prepared: Prepared, devices: int) -> int:
+def reply_bound(method: Method, devices: int) -> int:
     """The largest size in bytes of a reply by a process with that many devices, in any round."""
-    return devices * (prepared.max_payload_bytes + _FRAMING) + _FRAMING
+    return devices * (method.max_payload_bytes + _FRAMING) + _FRAMING
 
 
-def transport_bound(prepared: Prepared) -> int:
+def transport_bound(method: Method) -> int:
     """The largest message in bytes that gRPC should accept from a device process.
 
     It is the largest reply for all devices (a Join is shorter), since a message takes memory before
     it can be checked.
     """
-    largest = reply_bound(prepared, prepared.experiment.devices.count)
+    largest = reply_bound(method, method.device_count)
     return min(max(largest, _MIN_TRANSPORT_BOUND), MAX_MESSAGE_BYTES)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from comlad.attacks import Attack, ChecksDevices, UsesHonestVectors
+from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
 from comlad.compression import (
     COMPRESSORS,
@@ -20,10 +20,20 @@ from comlad.compression import (
 )
 from comlad.config import Registry, load_announced_parts, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
-from comlad.engine import Arithmetic, ArithmeticProbe, DeviceGroup, Secrets, describe_build
+from comlad.engine import (
+    Arithmetic,
+    ArithmeticProbe,
+    AttackTarget,
+    DeviceGroup,
+    Secrets,
+    describe_build,
+    device_group,
+)
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Downlink, Local, Prepared, Privacy
+from comlad.experiment import Prepared
+from comlad.method import DeviceMethod, Downlink, Local, LocalUpdate, StateLayout, local_update
+from comlad.privacy import Privacy, with_noise
 from comlad.problems import (
     PROBLEMS,
     Arrays,
@@ -92,6 +102,7 @@ class Welcome:
         arrays: Arrays,
         attack: Attack | None = None,
         secrets: Secrets | None = None,
+        target: AttackTarget | None = None,
     ) -> DeviceGroup:
         """The devices of the process, ready for their first round.
 
@@ -99,6 +110,7 @@ class Welcome:
             arrays: The dataset.
             attack: The attack of Byzantine devices.
             secrets: The secrets of the run, if the attacker knows them; the server sends none.
+            target: The point at which the attack applies.
 
         Raises:
             ConfigError: The attack does not work with N devices, the secrets are those of
@@ -108,8 +120,9 @@ class Welcome:
         """
         if isinstance(attack, ChecksDevices):
             attack.check(self.device_count)
+        keys = dict(zip(self.devices, self.keys, strict=True))
         if secrets is not None:
-            secrets.check(self.device_count, dict(zip(self.devices, self.keys, strict=True)))
+            secrets.check(self.device_count, keys)
         try:
             objective = self.problem.objective(Data(arrays))
             if self.privacy is None:  # the server would see an error that depends on the samples
@@ -126,34 +139,26 @@ class Welcome:
             )
         if self.batch is not None and not self._has_samples(objective):
             raise MessageError(f"batch {self.batch} of a problem without samples in each subset")
-        group = DeviceGroup(
-            objective=objective,
-            coding=self.coding,
-            estimator=self.estimator,
-            compressor=self.compressor,
-            devices=self.devices,
-            keys=self.keys,
-            device_count=self.device_count,
-            attack=attack,
-            batch=self.batch,
-            local=self.local,
-            secrets=secrets,
-            mechanism=self.privacy.simulated(self.rounds) if self.privacy else None,
-        )
-        uses_others = isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors
-        # Before the first round, which would wait for it.
-        return group.with_all_data if uses_others and secrets is not None else group
-
-    def arithmetic(self, objective: Objective) -> Arithmetic:
-        """The arithmetic of this process, which has this objective; computes one gradient."""
-        probe = ArithmeticProbe(
-            self.problem,
+        local = local_update(
             objective,
             self.coding,
             self.device_count,
-            self.batch,
-            self.local.optimizer,
+            estimator=self.estimator,
+            local=self.local,
+            batch_size=self.batch,
         )
+        method = DeviceMethod(local, self.estimator, self.compressor)
+        if self.privacy is not None:
+            method = with_noise(method, self.privacy.simulated(self.rounds))
+        return device_group(method, keys, attack, target, secrets)
+
+    @property
+    def device_state(self) -> StateLayout:
+        return StateLayout(self.estimator, self.local.optimizer)
+
+    def arithmetic(self, local: LocalUpdate) -> Arithmetic:
+        """Fingerprint the arithmetic of this process by computing one gradient."""
+        probe = ArithmeticProbe(self.problem, local)
         return Arithmetic(probe.fingerprint(probe.subset_for(self.devices)), describe_build())
 
     def _has_samples(self, objective: Objective) -> bool:
@@ -178,13 +183,13 @@ def encode_welcome(
         coding=_component(CODINGS, experiment.coding),
         estimator=_component(ESTIMATORS, experiment.estimator),
         compressors=[
-            _component(COMPRESSORS, _with_kept_count(stage, prepared.width))
+            _component(COMPRESSORS, _with_kept_count(stage, prepared.method.width))
             for stage in chain_stages(experiment.compressor)
         ],
         dataset_bytes=dataset.size,
         dataset_sha256=dataset.sha256,
         device_ids=devices,
-        batch=prepared.batch or 0,
+        batch=prepared.method.local.minibatches.size or 0,
         device_keys=[device_key(experiment.seed, device) for device in devices],
         local_steps=_local_steps(experiment.local),
         evaluation_every=experiment.evaluation.every or 1,

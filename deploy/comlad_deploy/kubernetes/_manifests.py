@@ -10,8 +10,9 @@ from pathlib import Path
 
 from comlad.config import require, write_ids
 from comlad.datasets import is_on_devices
+from comlad.engine import process_groups
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, process_groups
+from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
 from comlad_deploy.files import write_bytes, write_text
 from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles

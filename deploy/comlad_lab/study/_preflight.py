@@ -4,9 +4,7 @@ import json
 from collections.abc import Iterable, Iterator
 
 from comlad.config import is_reference
-from comlad.engine import initial_state
 from comlad.errors import ConfigError, describe_exception
-from comlad.runs import evaluate_model
 from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._workers import Job
@@ -42,7 +40,7 @@ class Preflight:
         if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in self._tried:
             try:
                 prepared = job.prepare()
-                names = [*evaluate_model(prepared, initial_state(prepared).model)]
+                names = [*prepared.evaluate(prepared.initial_model())]
                 later = ["estimate_error"] if prepared.experiment.evaluation.gradients else []
                 self._tried[key] = [*names, *later], None
             except ConfigError as error:

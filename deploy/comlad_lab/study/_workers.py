@@ -103,7 +103,7 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
     sent = result.per_round(8 * result.bytes["up"]["payload"])
     if not isinstance(compressor, HasErrorBounds):
         return sent / dimension, math.nan
-    return sent / dimension, compressor.payload_bits(prepared.width) / dimension
+    return sent / dimension, compressor.payload_bits(prepared.method.width) / dimension
 
 
 def _simulate(prepared: Prepared) -> RunResult:
@@ -118,7 +118,7 @@ def _simulate(prepared: Prepared) -> RunResult:
                 if simulation.record(closed, seconds).metrics:
                     evaluations.append(CurvePoint.of(session.totals))
         except RoundError as error:
-            session.failure = str(error)
+            session.failure = error
         return result_of(session.summary("inprocess", 0.0, {}), evaluations)
 
 

@@ -8,7 +8,7 @@ from statistics import median
 from typing import Any
 
 from comlad.config import read_fields
-from comlad.experiment import Devices, byzantine_devices
+from comlad.engine import Devices, byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading
 from comlad_server.dashboard._curve import Curve
 

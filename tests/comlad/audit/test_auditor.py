@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.engine._quorum import expected_byzantine
+from comlad.engine._weights import round_weights
 from samples import config_error, first_plan, fresh_rng, payloads_for, small, tables, with_estimator
 
 from comlad.engine import Replies
-from comlad.engine._quorum import expected_byzantine
-from comlad.engine._weights import round_weights
 from comlad.errors import MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment

@@ -7,8 +7,7 @@ import pytest
 from bench.audits import rounds_until_all_are_out
 from samples import fresh_rng
 
-from comlad.audit import Draw, expected_rounds
-from comlad.experiment import Audit
+from comlad.audit import Audit, Draw, expected_rounds
 
 
 def shares(table: Audit, distances: dict[int, float], rounds_left: int = 99) -> list[float]:

@@ -15,8 +15,16 @@ from samples import (
 
 from comlad.aggregation import Aggregation, Context, Mean
 from comlad.compression import Payload
-from comlad.engine import Outcome, Replies, ServerState, close_round, initial_state, plan_round
-from comlad.experiment import Prepared, byzantine_devices
+from comlad.engine import (
+    Outcome,
+    Replies,
+    ServerState,
+    byzantine_devices,
+    close_round,
+    initial_state,
+    plan_round,
+)
+from comlad.experiment import Prepared
 
 LONG = {"kind": "linear-regression", "dimension": 80}
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
@@ -239,7 +247,7 @@ class TestDecodableCodes:
 
     def failing(self, prepared: Prepared) -> dict[int, Payload]:
         """Payloads that match no set of Byzantine devices."""
-        width = prepared.width
+        width = prepared.method.width
         return {device: dense_payload(fresh_rng(device).normal(0, 1, width)) for device in range(9)}
 
     def test_skip_a_round_that_cannot_be_decoded(self) -> None:

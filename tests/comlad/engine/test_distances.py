@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.engine._sparse_rule import SparseVector, sparse_squared_distances
 from samples import (
     close_with,
     dense,
@@ -18,7 +19,6 @@ from samples import (
 from comlad.aggregation import squared_distances_to
 from comlad.compression import Payload
 from comlad.engine import Outcome, ServerState, initial_state
-from comlad.engine._sparse_rule import SparseVector, sparse_squared_distances
 from comlad.experiment import Prepared
 
 

@@ -4,13 +4,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.engine._local_steps import with_local_steps
 from numpy.typing import NDArray
 from samples import dense, first_plan, payloads_for, small
 
 from comlad.datasets import Data, select_subsets
 from comlad.engine import initial_state
-from comlad.engine._local_steps import with_local_steps
-from comlad.experiment import Local, Prepared
+from comlad.experiment import Prepared
+from comlad.method import Local
 from comlad.session import simulate
 
 UNEVEN: dict[str, Any] = {

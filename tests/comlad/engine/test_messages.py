@@ -14,12 +14,13 @@ from comlad.engine import (
     DeviceGroup,
     DeviceStates,
     ServerState,
+    byzantine_devices,
     device_messages,
     local_group,
     plan_round,
 )
 from comlad.errors import AttackError, ConfigError
-from comlad.experiment import Prepared, byzantine_devices
+from comlad.experiment import Prepared
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "as small as can be": {},

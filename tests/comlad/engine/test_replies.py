@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from comlad.engine._quorum import expected_byzantine
 from samples import (
     GOOD,
     close_with,
@@ -19,7 +20,6 @@ from samples import (
 
 from comlad.compression import Payload
 from comlad.engine import Replies, ReplyCount, initial_state, quorum_shortfall
-from comlad.engine._quorum import expected_byzantine
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 

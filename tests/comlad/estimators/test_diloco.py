@@ -6,13 +6,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.engine._local_steps import OptimizerSteps
 from samples import draws, exchanging
 
 from comlad.attacks import ATTACKS
 from comlad.audit._commitments import state_digest
-from comlad.engine._local_steps import OptimizerSteps
-from comlad.estimators import TRAINED_ROUNDS
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.method import TRAINED_ROUNDS
 from comlad.runs import Participation
 from comlad.session import Simulation
 

@@ -298,7 +298,11 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
         "[compressor] (kind 'stochastic-quantization') range = (1.0, -1.0): must be \"data\" or",
         "",
     ),
-    "a batch of no samples": ({"sampling": {"batch_size": 0}}, "[sampling] batch_size = 0: must be ", "1"),
+    "a batch of no samples": (
+        {"sampling": {"batch_size": 0}},
+        "[sampling] batch_size = 0: must be ",
+        "1",
+    ),
     "a batch above 32 bits": (
         {"sampling": {"batch_size": 2**31}},
         "[sampling] batch_size = 2147483648: must be ",

@@ -4,15 +4,15 @@ import numpy as np
 import pytest
 from samples import small
 
-from comlad.errors import ConfigError
-from comlad.experiment import (
+from comlad.engine import (
     Devices,
-    Sampling,
     byzantine_devices,
     describe_participants,
     draw_participants,
     process_groups,
 )
+from comlad.errors import ConfigError
+from comlad.method import Sampling
 from comlad.problems import Data, Objective
 
 

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-from comlad.experiment import Downlink, Evaluation, prepare, read_experiment
 from comlad.experiment._devices import Devices
+
+from comlad.experiment import prepare, read_experiment
+from comlad.method import Downlink
+from comlad.runs import Evaluation
 
 DOCS = Path(__file__).parents[3] / "docs"
 

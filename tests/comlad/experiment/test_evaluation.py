@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from samples import config_error, small, tables
 
-from comlad.experiment import Evaluation, Prepared
+from comlad.experiment import Prepared
+from comlad.runs import Evaluation
 
 IMAGES = {"kind": "softmax-regression"}
 

@@ -22,6 +22,7 @@ from comlad.compression import (
     TernGrad,
     TopK,
 )
+from comlad.engine import Devices
 from comlad.errors import ConfigError
 from comlad.estimators import (
     ByzDashaPage,
@@ -36,15 +37,12 @@ from comlad.estimators import (
 )
 from comlad.experiment import (
     Command,
-    Devices,
-    Downlink,
     Experiment,
-    Local,
-    Sampling,
     read_experiment,
     read_experiment_file,
     write_experiment,
 )
+from comlad.method import Downlink, Local, Sampling
 from comlad.problems import LinearRegression, SoftmaxRegression
 from comlad.steps import Adam, Sgd
 

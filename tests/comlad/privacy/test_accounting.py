@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 from scipy.special import log_ndtr
 
-from comlad.experiment import Privacy
-from comlad.privacy import MAX_EPSILON, MIN_DELTA, epsilon_of, mu_of
+from comlad.privacy import MAX_EPSILON, MIN_DELTA, Privacy, epsilon_of, mu_of
 
 _PLD = """
 import json, sys

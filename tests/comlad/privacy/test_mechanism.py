@@ -5,10 +5,10 @@ from typing import Any
 import numpy as np
 import pytest
 from audit_trials import COMPRESSOR_TABLES
+from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
 from privacy_trials import BOUND, RECORDS, hit_rate, neighbours, standard_error
 
 from comlad.compression import COMPRESSORS
-from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
 from comlad.privacy import noisy_gradients
 from comlad.problems import clipped_sum
 

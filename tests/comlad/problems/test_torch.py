@@ -5,15 +5,15 @@ from typing import Any, cast
 
 import numpy as np
 import pytest
+from comlad.engine._local_steps import with_local_steps
 from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.config import load_parts
 from comlad.datasets import Data, select_subsets
-from comlad.engine._local_steps import with_local_steps
 from comlad.errors import ErrorCode
-from comlad.experiment import Local
+from comlad.method import Local
 from comlad.problems import PROBLEMS
 
 pytestmark = pytest.mark.torch

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from samples import small
 
-from comlad.experiment import byzantine_devices
+from comlad.engine import byzantine_devices
 from comlad.runs import evaluate_model
 from comlad.session import Simulation
 

@@ -6,16 +6,11 @@ import pytest
 from feature_pairs import FEATURES, RECORDING, arithmetic, pairs, run
 
 RECORDED = json.loads(RECORDING.read_text())
-# Pairs that were refused when the recording was made.
-NEWLY_ACCEPTED = {"krum + weights"}
 
 
 def check(features: tuple[str, ...]) -> None:
     recorded, result = RECORDED[name := " + ".join(features)], run(features)
 
-    if name in NEWLY_ACCEPTED:
-        assert result is not None, name
-        return
     assert (result is None) == (recorded is None), name
     if result is None:
         return

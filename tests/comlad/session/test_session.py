@@ -7,8 +7,8 @@ import pytest
 from reply_samples import reply_to
 from samples import fresh_rng, small
 
-from comlad.engine import DeviceStates, device_messages, local_group
-from comlad.experiment import Prepared, prepare, process_groups, read_experiment
+from comlad.engine import DeviceStates, device_messages, local_group, process_groups
+from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import RoundRecord
 from comlad.session import Session
 

@@ -12,9 +12,9 @@ from samples import name_of, small, tables
 from comlad.attacks import StatefulAttack
 from comlad.engine import DeviceState, LastAccepted, ServerState
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, read_experiment
+from comlad.experiment import Prepared, fixed_settings, read_experiment
 from comlad.runs import Participation
-from comlad.session import Session, Simulation, Snapshot, fixed_settings
+from comlad.session import Session, Simulation, Snapshot
 
 ROUNDS = 5
 # A device that misses every second round.

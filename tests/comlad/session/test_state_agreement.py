@@ -17,12 +17,13 @@ from comlad.engine import (
     ServerState,
     StateHistory,
     device_messages,
+    draw_participants,
     initial_state,
     local_group,
     plan_round,
 )
 from comlad.estimators import StateVectors
-from comlad.experiment import Prepared, draw_participants
+from comlad.experiment import Prepared
 from comlad.runs import read_participation
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
@@ -86,7 +87,7 @@ class Process:
         self.fetches += 1
         messages = encode_estimator_state(server_states.get(self.device, {}))
         chunks = [FetchEstimatorStateResponse.FromString(message).chunk for message, _ in messages]
-        server_state = decode_estimator_state(b"".join(chunks), self.prepared.width)
+        server_state = decode_estimator_state(b"".join(chunks), self.prepared.method.width)
         state = self.group.estimator.recover(server_state, assignment.model)
         self.history.recover(self.device, assignment.last_accepted[0], state)
         states, lost = self.history.states_before(assignment, self.group)

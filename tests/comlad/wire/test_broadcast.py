@@ -12,7 +12,7 @@ from comlad.compression import RandomSparsification
 from comlad.engine import Assignment, LastAccepted, RoundPlan
 from comlad.errors import MessageError
 from comlad.estimators import Ef21
-from comlad.experiment import Downlink
+from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder

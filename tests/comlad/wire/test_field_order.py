@@ -9,7 +9,7 @@ from reply_samples import chunked_reply_to, messages_to, round_to
 from samples import GOOD, dense_payload, first_plan, small
 from wire_trees import Nodes, parse
 
-from comlad.experiment import Downlink
+from comlad.method import Downlink
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast
 

@@ -10,7 +10,7 @@ from samples import fresh_rng
 
 from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
-from comlad.experiment import Downlink
+from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, RoundDecoder, parse_response

@@ -13,7 +13,7 @@ from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
-from comlad.experiment import Downlink
+from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder

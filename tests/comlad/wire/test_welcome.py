@@ -12,7 +12,8 @@ from comlad.config import loaded_function
 from comlad.engine import DeviceGroup, Secrets, device_messages, local_group
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Local, Prepared
+from comlad.experiment import Prepared
+from comlad.method import Local
 from comlad.problems import FiniteSumObjective, LinearRegression, LogisticRegression
 from comlad.rng import device_key
 from comlad.v1 import training_pb2 as pb

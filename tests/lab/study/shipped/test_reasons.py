@@ -8,8 +8,15 @@ from numpy.typing import NDArray
 from samples import context, permutation_of
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
-from comlad.engine import RoundPlan, ServerState, device_messages, local_group, plan_round
-from comlad.experiment import Prepared, byzantine_devices, prepare, read_experiment
+from comlad.engine import (
+    RoundPlan,
+    ServerState,
+    byzantine_devices,
+    device_messages,
+    local_group,
+    plan_round,
+)
+from comlad.experiment import Prepared, prepare, read_experiment
 from comlad_lab.study import read_study
 from comlad_lab.study.shipped import study_file
 
@@ -36,7 +43,7 @@ def plans(prepared: Prepared) -> list[RoundPlan]:
 def sent(prepared: Prepared, plan: RoundPlan) -> NDArray[np.float64]:
     group = local_group(prepared)
     payloads, _ = device_messages(group, plan.assignment_for(group.devices), {})
-    vectors = np.zeros((N, prepared.width))
+    vectors = np.zeros((N, prepared.method.width))
     for row, payload in zip(vectors, payloads, strict=True):
         assert payload is not None
         payload.write_to(row)

@@ -5,9 +5,11 @@ from typing import Literal
 
 from comlad.config import require
 from comlad.datasets import sample_data
+from comlad.engine import RoundPlan, ServerState
 from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Problem
 from comlad.rng import Stream, run_generator
+from comlad.runs._metrics import Estimates
 
 # The default of `distances`. Measuring ten updates costs about 5% of a small in-process round.
 _DISTANCES = 10
@@ -59,6 +61,10 @@ class Evaluation:
         """Return True if the updates are measured in round `closed` out of `rounds`."""
         assert self.distances is not None  # resolved
         return closed % self.distances == 0 or closed == rounds
+
+    def estimates(self, plan: RoundPlan, state: ServerState) -> Estimates | None:
+        """The inputs of the gradient metrics after a round; None if these are not measured."""
+        return Estimates(plan.model, state.estimator_states) if self.gradients else None
 
     def objective(self, problem: Problem, data: Data, whole: Objective, seed: int) -> Objective:
         """The objective on the evaluation samples; `whole` if these are all of the data."""

@@ -1,4 +1,4 @@
-"""Aggregate sparse vectors without a matrix of shape (n, Q), for which memory may not suffice."""
+"""Aggregate sparse vectors without building a dense (n, Q) matrix, which may not fit in memory."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -11,48 +11,48 @@ from numpy.typing import NDArray
 from comlad.aggregation import Context, PreAggregator, SparseAggregator
 from comlad.steps import blocks
 
-# Vectors are aggregated in blocks with at most about so many values and so many coordinates:
-# temporaries stay small beside the model.
+# The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
+# temporary arrays small compared with the model.
 _BLOCK, _WIDTH = 2**16, 2**18
 
 
 class SparseVector(NamedTuple):
-    """Ascending indices and the values at these, both of shape (k,)."""
+    """Ascending indices and their values, both of shape (k,)."""
 
     indices: NDArray[Any]
     values: NDArray[Any]
 
 
-def aggregate_sparse(
+def aggregate_into(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, out: NDArray[Any]
 ) -> NDArray[Any]:
-    """Write the aggregate of the vectors into `out`, shape (Q,), and return that."""
-    for start, part in _parts(rule, vectors, context, len(out)):
+    """Write the aggregate of the vectors into `out`, shape (Q,), and return `out`."""
+    for start, part in _blocks(rule, vectors, context, len(out)):
         out[start : start + len(part)] = part
     return out
 
 
-def are_few(vectors: Sequence[SparseVector], dimension: int) -> bool:
-    """Check that `aggregate_nonzero` saves time and memory: a long aggregate is mostly zero."""
+def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
+    """Return True if the aggregate is long and sparse enough for `aggregate_nonzero` to pay."""
     return dimension >= _WIDTH and sum(len(each.indices) for each in vectors) <= dimension / 8
 
 
 def aggregate_nonzero(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
 ) -> SparseVector:
-    """The aggregate of the vectors without its zeros."""
+    """The aggregate of the vectors as a sparse vector."""
     indices, values = [], []
-    for start, part in _parts(rule, vectors, context, dimension):
-        nonzero = np.flatnonzero(part != 0)  # several times as fast as of the floats
+    for start, part in _blocks(rule, vectors, context, dimension):
+        nonzero = np.flatnonzero(part != 0)  # several times faster than on the floats
         indices.append(start + nonzero)
         values.append(part[nonzero])
     return SparseVector(np.concatenate(indices), np.concatenate(values))
 
 
-def _parts(
+def _blocks(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
 ) -> Iterator[tuple[int, NDArray[np.float64]]]:
-    """The first coordinate and the aggregate of each block."""
+    """Yield the first coordinate and the aggregate of each block."""
     sent = sum(len(vector.indices) for vector in vectors)
     count = 1 + max(sent // _BLOCK, dimension // _WIDTH)
     bounds = np.linspace(0, dimension, count + 1).astype(int).tolist()
@@ -77,19 +77,18 @@ def _parts(
 def clipped(
     clipping: PreAggregator, vectors: Sequence[SparseVector], context: Context, dtype: np.dtype[Any]
 ) -> list[SparseVector]:
-    """The vectors after a pre-aggregation that needs only their norms, which zeros leave alone."""
+    """Apply a pre-aggregator that only rescales vectors by their norms."""
     rows = clipping(np.stack([vector.values for vector in vectors], dtype=dtype), context)
     return [SparseVector(vector.indices, row) for vector, row in zip(vectors, rows, strict=True)]
 
 
-def sparse_squared_distances(
+def distances(
     vectors: Sequence[SparseVector], aggregate: NDArray[Any], columns: NDArray[Any] | None = None
-) -> NDArray[np.float64]:
-    """‖v_i − g‖² of each vector, in time proportional to its values.
+) -> list[float]:
+    """‖v_i − g‖ of each vector, in time proportional to its number of values.
 
-    Where a vector is zero, the aggregate adds ‖g‖² less its squares at the vector's indices. The
-    distance is then exact to about 1e-8 ‖g‖. With `columns`, g has its values there and is zero
-    elsewhere.
+    The coordinates where a vector is zero contribute ‖g‖² minus the squares of g at the vector's
+    indices, so a distance is accurate to about 1e-8 ‖g‖. With `columns`, g is sparse too.
     """
     parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
     whole, squares = sum(float(part @ part) for part in parts), []
@@ -103,4 +102,4 @@ def sparse_squared_distances(
         rest = max(whole - float(there @ there), 0.0)
         there -= values
         squares.append(rest + there @ there)
-    return np.array(squares)
+    return list(np.sqrt(squares).tolist())

@@ -1,0 +1,88 @@
+"""The [audit] table."""
+
+from dataclasses import dataclass, replace
+
+from comlad.config import require
+from comlad.errors import ConfigError
+from comlad.estimators import ByzVrMarina
+from comlad.method import StateLayout
+
+# The SHA-256 digests of a device's private state before and after a reply.
+COMMITMENT_BYTES = 64
+# Relative to the largest gradient coordinate. A larger undetected shift would cost accuracy.
+MAX_TOLERANCE = 1e-2
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """The [audit] table: the server recomputes random replies, and bans devices that cheat.
+
+    Args:
+        per_round: The number of replies to audit per round; a fraction is the probability of one
+            more (default: 1, or 0.1 if an audited device must upload its state).
+        alert: The number of rounds, at the start and after each failed audit, in which at least one
+            reply is audited (default: 20 if `per_round` defaults to 0.1, otherwise 0).
+        by_distance: The probability that a reply is drawn in proportion to its squared distance
+            from the aggregate instead of uniformly.
+        strikes: The number of wrong replies after which a device is banned.
+        unanswered: The number of ignored requests for its state after which a device is banned.
+        closing: The length of the closing phase. In these last rounds each device is audited once
+            more on average, and all are audited in the final round. A failed audit extends the run
+            to at least this many further rounds. 0 disables both.
+        reassign: With fixed tasks, let the other devices take turns at a banned device's subset.
+            Every device then receives all data.
+        revoke: Revoke the certificate of a caught device, so that later runs refuse it too.
+        keep_replies: Write all replies to disk, for comlad verify --rounds.
+    """
+
+    per_round: int | float | None = None
+    alert: int | None = None
+    by_distance: float = 0.5
+    strikes: int = 1
+    unanswered: int = 3
+    closing: int = 10
+    reassign: bool = True
+    revoke: bool = True
+    keep_replies: bool = False
+
+    def __post_init__(self) -> None:
+        count = self.per_round
+        require(count is None or count > 0, "per_round", count, "must be above 0")
+        require((self.alert or 0) >= 0, "alert", self.alert, "must be at least 0")
+        share, hint = self.by_distance, "replies near the aggregate must be audited too"
+        require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
+        require(self.strikes >= 1, "strikes", self.strikes, "must be at least 1")
+        require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
+        require(self.closing >= 0, "closing", self.closing, "must be at least 0")
+
+    def check(self, participants: int) -> None:
+        """Raise ConfigError if a round has fewer updates than are to be audited."""
+        requirement = f"must be at most {participants}, the number of devices per round"
+        require((self.per_round or 1) <= participants, "per_round", self.per_round, requirement)
+
+    def expected_count(self, rounds: int, participants: int) -> float:
+        """The expected number of audits if none fails, including `alert` and `closing`."""
+        assert self.per_round is not None  # resolved
+        alert = min(self.alert or 0, rounds)
+        count = self.per_round * rounds + max(1 - self.per_round, 0) * alert
+        for left in range(min(self.closing, rounds)):
+            drawn = max(self.per_round, 1) if rounds - 1 - left < alert else self.per_round
+            count += (participants - drawn) / (self.closing if left else 1)
+        return count
+
+    def resolved(self, state: StateLayout, rounding: float) -> "Audit":
+        """The table with its defaults; raises ConfigError if the `rounding_bound` is too wide."""
+        if rounding > MAX_TOLERANCE:
+            message = (
+                f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
+                f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
+            )
+            raise ConfigError(message, key="audit", code="conflict")
+        is_rare = self.per_round is None and needs_commitments(state)
+        per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)
+        return replace(self, per_round=per_round, alert=alert if self.alert is None else self.alert)
+
+
+def needs_commitments(state: StateLayout) -> bool:
+    """Return True if devices have state that the server cannot derive, such as a momentum."""
+    return not state.is_recoverable and type(state.estimator) is not ByzVrMarina

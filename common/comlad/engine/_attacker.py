@@ -1,0 +1,368 @@
+"""Byzantine devices: apply an attack to a round, simulating honest devices if it needs them."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, Literal, cast
+
+import numpy as np
+
+from comlad.attacks import Attack, HonestVectors, PoisonsData, ScalesOwnVector, StatefulAttack, View
+from comlad.compression import Compressor, Draws, Payload, chain_stages, matches_its_bytes
+from comlad.config import has_shortcut, require
+from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
+from comlad.engine._devices import Devices, byzantine_devices, draw_participants
+from comlad.engine._plan import Assignment, draw_tasks
+from comlad.engine._states import NO_STATE, DeviceStates
+from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
+from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
+from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
+from comlad.problems import Objective
+from comlad.rng import Purpose, device_generator, device_key
+
+# The values of [attack] replaces.
+# "update": the attack replaces the estimator's vector, and the device's error feedback follows the
+# attack. Omniscient attacks see uncompressed vectors.
+# "message": the device behaves honestly, and the attack replaces only what is sent. Omniscient
+# attacks see the compressed messages, as the server does.
+AttackTarget = Literal["update", "message"]
+
+_NEEDS_EXPERIMENT = "pass the server's experiment file to comlad-byzantine with --experiment FILE"
+
+
+@dataclass(frozen=True, eq=False)
+class Secrets:
+    """The knowledge of an omniscient attacker, which suffices to compute every honest update.
+
+    Args:
+        seed: The seed of the run.
+        devices: The [devices] table.
+        load_objective: Reads the data of all devices from its source.
+    """
+
+    seed: int
+    devices: Devices
+    load_objective: Callable[[], Objective]
+
+    @cached_property
+    def keys(self) -> tuple[bytes, ...]:
+        """The random key of each of the N devices."""
+        return tuple(device_key(self.seed, device) for device in range(self.devices.count))
+
+    @cached_property
+    def always_byzantine(self) -> frozenset[int]:
+        """The devices that are Byzantine in every round; empty if they are redrawn."""
+        return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
+
+    def byzantine(self, round: int) -> frozenset[int]:
+        """The devices that are Byzantine in a round."""
+        if self.devices.redraw:
+            return byzantine_devices(self.devices, self.seed, round)
+        return self.always_byzantine
+
+    def check(self, device_count: int, keys: Mapping[int, bytes]) -> None:
+        """Raise ConfigError unless the server's N and keys match this experiment's attackers."""
+        count, hint = self.devices.count, "use the same experiment file as the server"
+        requirement = f"must be {device_count}"
+        require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
+        has_keys = all(self.keys[device] == key for device, key in keys.items())
+        require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
+        if not self.devices.redraw and (honest := keys.keys() - self.always_byzantine):
+            message = (
+                f"device {min(honest)} is honest in this experiment; run it with comlad-device"
+            )
+            raise ConfigError(message, key="devices.byzantine", code="mismatch")
+
+
+def device_group(
+    method: DeviceMethod,
+    keys: Mapping[int, bytes],
+    attack: Attack | None = None,
+    target: AttackTarget | None = None,
+    secrets: Secrets | None = None,
+) -> DeviceGroup:
+    """Create the devices of a process.
+
+    Args:
+        method: The stages that the devices run.
+        keys: The random key of each device, by id and in slot order.
+        attack: The attack of the Byzantine devices; None if all are honest.
+        target: The point at which the attack applies; None selects `default_target`.
+        secrets: Tells who is Byzantine in each round. Without it, all these devices always attack.
+
+    Raises:
+        ConfigError: An omniscient attacker cannot read the data of all devices.
+    """
+    group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
+    if attack is not None:
+        attacker = _Attacker(method, attack, target or default_target(method.estimator), secrets)
+        # Load the data now, so that the first round does not wait for it.
+        method = attacker.full_method if attacker.is_omniscient and secrets else method
+        group = replace(group, method=method, attacker=attacker)
+        if attacker.factor is None:
+            return group
+    sparsifier = type(chain_stages(method.compressor)[0])
+    if sends_gradients(method.estimator) and has_shortcut(sparsifier, "compress", "draw_indices"):
+        return replace(group, method=replace(method, local=method.local.lazy()))
+    return group
+
+
+def default_target(estimator: Estimator) -> AttackTarget:
+    """The target "update", unless error feedback into the model would undo the attack."""
+    return "message" if keeps_own_model(estimator) else "update"
+
+
+@dataclass(frozen=True, eq=False)
+class _Attacker:
+    """An attack together with the knowledge that stays fixed during a run."""
+
+    method: DeviceMethod
+    attack: Attack
+    target: AttackTarget
+    secrets: Secrets | None
+
+    def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
+        return _AttackedRound(self, group, plan, states)
+
+    @cached_property
+    def is_omniscient(self) -> bool:
+        return bool(getattr(self.attack, "uses_honest_vectors", False))
+
+    @cached_property
+    def has_state(self) -> bool:
+        return isinstance(self.attack, StatefulAttack)
+
+    @cached_property
+    def poisons_data(self) -> bool:
+        return isinstance(self.attack, PoisonsData)
+
+    @cached_property
+    def factor(self) -> float | None:
+        """The factor by which the attack multiplies a device's own vector, if it does no more."""
+        scales = has_shortcut(type(self.attack), "__call__", "own_factor")
+        if not scales or self.has_state or self.poisons_data:
+            return None
+        return cast("ScalesOwnVector", self.attack).own_factor
+
+    @cached_property
+    def full_method(self) -> DeviceMethod:
+        """The method with the data of all subsets; raises ConfigError if it cannot be read."""
+        local = self.method.local
+        sizes = getattr(local.objective, "sizes", None)
+        if sizes is None or sizes.min() > 0:
+            return self.method
+        if self.secrets is None:
+            message = "the attack needs the other devices' data, which the server does not send"
+            raise ConfigError(f"{message}; {_NEEDS_EXPERIMENT}", key="attack", code="missing")
+        objective, own = self.secrets.load_objective(), sizes.nonzero()[0]
+        model = np.ones(local.objective.dimension, local.objective.dtype)
+        # Approximately: a different processor may round the scaled features differently.
+        if objective.dimension != len(model) or not np.allclose(
+            objective.gradients(model, own),
+            local.objective.gradients(model, own),
+            rtol=1e-3,
+            equal_nan=True,
+        ):
+            message = "[problem] has different data here than on the server; use the same data"
+            raise ConfigError(message, key="problem", code="mismatch")
+        return replace(self.method, local=replace(local, objective=objective))
+
+
+class _AttackedRound(Interceptor):
+    """Applies an attack to one round of a group."""
+
+    def __init__(
+        self, attacker: _Attacker, group: DeviceGroup, plan: Assignment, states: DeviceStates
+    ) -> None:
+        self._attacker, self._group, self._plan, self._states = attacker, group, plan, states
+        secrets = attacker.secrets
+        self._byzantine = {*group.devices} if secrets is None else secrets.byzantine(plan.round)
+
+    def compute(
+        self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
+    ) -> LocalResult:
+        self._batch = batch
+        attacks = [device in self._byzantine for device in self._group.devices]
+        if not (self._attacker.poisons_data and any(attacks)):
+            return local(batch, states)
+        poisoned = cast("PoisonsData", self._attacker.attack).poisoned(local.objective)
+        results: dict[int, Any] = {}
+        for flag, stage in ((False, local), (True, replace(local, objective=poisoned))):
+            if slots := [slot for slot, each in enumerate(attacks) if each == flag]:
+                computed = stage(batch.select(slots), [states[slot] for slot in slots])
+                results |= zip(slots, zip(*computed, strict=True), strict=True)
+        gradients, trained = zip(*(results[slot] for slot in range(len(states))), strict=True)
+        return list(gradients), trained
+
+    def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
+        if self._attacker.target != "update":
+            return vectors
+        attacked = self._attack(vectors, vectors)
+        return [attacked.get(slot, vector) for slot, vector in enumerate(vectors)]
+
+    def messages(
+        self, residuals: Sequence[Message], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        if self._attacker.target != "message":
+            return payloads
+        attacked = self._attack(cast("Sequence[Vector]", residuals), payloads)
+        return self._group.compress(
+            self._plan, [*map(attacked.get, range(len(payloads)), payloads)]
+        )
+
+    def _attack(self, honest: Sequence[Vector], visible: Sequence[Message]) -> dict[int, Message]:
+        """The messages of the Byzantine slots.
+
+        Args:
+            honest: The vector that each slot would compress if it were honest, shape (width,).
+            visible: The form of these vectors that an omniscient attack sees.
+        """
+        attacker, secrets = self._attacker, self._attacker.secrets
+        # A device that is Byzantine only in other rounds still updates its attack state.
+        is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
+        slots = {
+            slot: device
+            for slot, device in enumerate(self._group.devices)
+            if is_redrawn or device in self._byzantine
+        }
+        if attacker.factor is not None:
+            return {slot: attacker.factor * honest[slot] for slot in slots}
+        simulate: Callable[[], Vector] = partial(self._honest_vectors, visible)
+        if attacker.is_omniscient and secrets is not None and attacker.method.state.on_devices:
+            simulate = partial(np.asarray, simulate())  # simulated states must follow every round
+        messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
+        for slot, view in self._views(slots, honest, HonestVectors(simulate)):
+            try:
+                if view.device in self._byzantine:
+                    messages[slot] = _checked(attacker.attack, view, self._plan.mask_key(slot))
+                if attacker.has_state:
+                    stateful = cast("StatefulAttack", attacker.attack)
+                    attack_states[view.device] = stateful.next_state(view)
+            except ComladError:
+                raise
+            except Exception as error:
+                raise AttackError(view.device, describe_exception(error)) from error
+        self.attack_states = attack_states
+        return messages
+
+    def _views(
+        self, slots: Mapping[int, int], honest: Sequence[Vector], others: HonestVectors
+    ) -> list[tuple[int, View]]:
+        attacker, plan, method = self._attacker, self._plan, self._group.method
+        secrets, permutation, keys = attacker.secrets, plan.permutation, self._group.keys
+        if permutation is None and secrets is not None:
+            _, permutation = draw_tasks(
+                method.coding, method.device_count, secrets.seed, plan.round
+            )
+        compressors = method.compressors(plan.full_round, plan.starts_fresh())
+
+        def compress(compressor: Compressor, slot: int, vector: Vector) -> Payload:
+            rng = partial(device_generator, keys[slot], Purpose.COMPRESSION, plan.round)
+            return compressor.compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
+
+        def view(slot: int, device: int) -> View:
+            return View(
+                honest=honest[slot],
+                round=plan.round,
+                device=device,
+                device_count=method.device_count,
+                task=int(plan.tasks[slot]),
+                subsets=self._batch.subsets[slot],
+                model=plan.model,
+                permutation=permutation,
+                objective=method.local.update_objective,
+                load_objective=lambda: attacker.full_method.local.update_objective,
+                coding=method.coding,
+                compressor=compressors[slot],
+                compress=partial(compress, compressors[slot], slot),
+                generator=partial(device_generator, keys[slot], Purpose.ATTACK, plan.round),
+                honest_vectors=others,
+                state=self._states.get(device, NO_STATE).attack,
+                samples=self._batch.samples_of(slot),
+                participants=None if secrets is None else secrets.devices.participants,
+            )
+
+        return [(slot, view(slot, device)) for slot, device in slots.items()]
+
+    def _honest_vectors(self, visible: Sequence[Message]) -> Vector:
+        """The vectors of all honest participants in order of id, shape (H, width).
+
+        Devices in other processes are simulated as if all their replies were accepted. A device of
+        this group is simulated only if its real state has diverged from that assumption.
+        """
+        attacker, secrets, method = self._attacker, self._attacker.secrets, self._group.method
+        if secrets is None:
+            message = f"the attack uses the honest devices' updates; {_NEEDS_EXPERIMENT}"
+            raise ConfigError(message, key="attack", code="missing")
+        if method.state.on_devices and not attacker.is_omniscient:
+            message = (
+                "the attack reads view.honest_vectors; set uses_honest_vectors = True in its "
+                "class, so that the honest devices' state is simulated in every round"
+            )
+            raise ConfigError(message, key="attack", code="missing")
+        known = {
+            device: message
+            for device, message in zip(self._group.devices, visible, strict=True)
+            if self._states.get(device, NO_STATE).simulated is None
+        }
+        drawn = draw_participants(secrets.devices, secrets.seed, self._plan.round)
+        participants = range(method.device_count) if drawn is None else drawn
+        skipped = known.keys() | secrets.always_byzantine
+        if others := [device for device in participants if device not in skipped]:
+            known |= zip(others, self._simulate(others, secrets), strict=True)
+        honest = [known[device] for device in participants if device not in self._byzantine]
+        if attacker.target == "update":
+            return np.array(honest)
+        decoded = np.empty((len(honest), method.width), method.dtype)
+        for row, payload in zip(decoded, honest, strict=True):
+            cast("Payload", payload).write_to(row)
+        return decoded
+
+    def _simulate(self, devices: list[int], secrets: Secrets) -> Sequence[Message]:
+        """Run honest devices with their own keys and simulated states, and update these states."""
+        method, plan = self._attacker.full_method, self._plan
+        tasks, permutation = draw_tasks(
+            method.coding, method.device_count, secrets.seed, plan.round
+        )
+        if plan.permutation is not None:  # a hook may have reassigned subsets
+            permutation = plan.permutation
+        unknown: dict[str, Any] = {"subsets": None, "mask_keys": (), "last_accepted": None}
+        plan = replace(plan, tasks=tasks[devices], permutation=permutation, **unknown)
+        group = DeviceGroup(method, tuple(devices), tuple(secrets.keys[i] for i in devices))
+        before = [self._states.get(device, NO_STATE).simulated or {} for device in devices]
+        listener = _Listener(stops=self._attacker.target == "update")
+        result = run_devices(group, plan, before, listener)
+        states = map(result.state_after, range(len(devices)), result.payloads)
+        self.simulated = dict(zip(devices, states, strict=True))
+        return listener.heard if listener.stops else result.payloads
+
+
+@dataclass(eq=False)
+class _Listener(Interceptor):
+    """Records the estimators' vectors; if it `stops`, the devices do not compress them."""
+
+    stops: bool
+    heard: Sequence[Vector] = ()
+
+    def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
+        self.heard = vectors
+        return [None] * len(vectors) if self.stops else vectors
+
+
+def _checked(attack: Attack, view: View, mask_key: bytes) -> Message:
+    """Call an attack, and raise AttackError if its result is inconsistent."""
+    message = attack(view)
+    if message is None:
+        return None
+    if isinstance(message, Payload):
+        with suppress(MessageError):  # an attack may send bytes that the server rejects
+            if not matches_its_bytes(message, view.compressor, len(view.honest), mask_key):
+                reason = f"{attack!r} returned a payload whose values differ from its bytes"
+                raise AttackError(view.device, f"{reason}; create payloads with view.compress")
+        return message
+    vector = np.array(message, view.honest.dtype)  # a copy: the attack may reuse its array
+    if vector.shape != view.honest.shape:
+        reason = f"{attack!r} returned shape {vector.shape} instead of {view.honest.shape}"
+        raise AttackError(view.device, reason)
+    return vector

@@ -1,0 +1,199 @@
+"""The [devices] table, and the random draws of Byzantine devices and of participants."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cache
+from math import comb, inf
+from typing import Literal
+
+from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, tolerated_count
+from comlad.config import require
+from comlad.rng import Stream, run_generator
+
+# With partial participation, f is chosen so that a round has more attackers than f with a
+# probability below one in this number.
+_ROUNDS_PER_FAILURE = 10**6
+
+
+@dataclass(frozen=True, slots=True)
+class Devices:
+    """The [devices] table.
+
+    Args:
+        count: N, the number of devices and of data subsets.
+        byzantine: The number of Byzantine devices, which are drawn from the seed, or their ids.
+        redraw: Draw a new set of Byzantine devices in every round.
+        tolerate: f, the number of Byzantine devices that the aggregator expects (default:
+            `byzantine`, even if --set or a study then sets that to 0). A fraction is a share of the
+            devices. With [problem] weights = "samples" a fraction is a share of the samples, and an
+            integer covers the largest devices. With `per_round`, f is lowered as long as a round
+            has more attackers with a probability below 10⁻⁶.
+        deadline_s: The number of seconds after which a round closes without its missing replies.
+        quorum: The number of accepted replies that a round needs at its deadline (default: as many
+            as the aggregator needs). It is also the number of connected devices with which a run
+            starts after `deadline_s` (default: all).
+        too_few: The action when a round has too few replies at its deadline. "repeat" waits for
+            another deadline (with `per_round` it skips the round, because the next round draws
+            other devices). "stop" ends the run. "skip" leaves the model unchanged.
+        repeats: The number of times that a round's deadline is repeated before the run ends.
+        missing: How a missing device is counted. "late" assumes that it is honest, so f stays as
+            high as the aggregator allows. "fault" assumes that it is Byzantine, and lowers f.
+        per_round: The number of connected devices that are sampled for each round (default: all).
+        samples: With [problem] weights = "samples", the certified sample count of each device. It
+            caps the count that the device claims.
+        cap: With [problem] weights = "samples", the largest share of the weight for one device.
+    """
+
+    count: int
+    byzantine: int | tuple[int, ...] = 0
+    redraw: bool = False
+    tolerate: int | float | None = None
+    deadline_s: float = 10.0
+    quorum: int | None = None
+    too_few: Literal["repeat", "stop", "skip"] = "repeat"
+    repeats: int = 10
+    missing: Literal["late", "fault"] = "late"
+    per_round: int | None = None
+    samples: tuple[int, ...] | None = None
+    cap: float | None = None
+
+    def __post_init__(self) -> None:
+        count, byzantine, f = self.count, self.byzantine, self.byzantine_count
+        require(1 <= count < 2**31, "count", count, "must be from 1 to 2^31 − 1")
+        if isinstance(byzantine, tuple):
+            are_ids = len(set(byzantine)) == f and all(0 <= i < count for i in byzantine)
+            require(are_ids, "byzantine", byzantine, f"must be distinct ids from 0 to {count - 1}")
+            requirement = "must be a number if redraw is true"
+            require(not self.redraw, "byzantine", byzantine, requirement, code="conflict")
+        minority = f"must be from 0 to {(count - 1) // 2}, fewer than half of the devices"
+        require(0 <= 2 * f < count, "byzantine", byzantine, minority)
+        if isinstance(self.tolerate, float):
+            check_tolerance("tolerate", self.tolerate)
+        require(0 <= 2 * self.tolerated < count, "tolerate", self.tolerated, minority)
+        drawn, quorum = self.participants, self.quorum
+        require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
+        require(0 < self.deadline_s < inf, "deadline_s", self.deadline_s, "must be positive")
+        is_valid = quorum is None or 1 <= quorum <= drawn
+        require(is_valid, "quorum", quorum, f"must be from 1 to {drawn}")
+        require(self.repeats >= 0, "repeats", self.repeats, "must be at least 0")
+        if self.samples is not None:
+            is_valid = len(self.samples) == count and all(map(is_sample_count, self.samples))
+            requirement = f"must have {count} entries, each {SAMPLE_COUNT}"
+            require(is_valid, "samples", self.samples, requirement)
+        is_valid = self.cap is None or 1 / count <= self.cap <= 1
+        require(is_valid, "cap", self.cap, f"must be from 1/{count} to 1")
+
+    @property
+    def byzantine_count(self) -> int:
+        """N − H, the number of Byzantine devices."""
+        return len(self.byzantine) if isinstance(self.byzantine, tuple) else self.byzantine
+
+    @property
+    def tolerated(self) -> int:
+        """f, the number of Byzantine devices that the aggregator expects in the whole run."""
+        if isinstance(self.tolerate, float):
+            return tolerated_count(self.tolerate, self.count)
+        return self.byzantine_count if self.tolerate is None else self.tolerate
+
+    @property
+    def participants(self) -> int:
+        """The number of devices that participate in a round."""
+        return self.count if self.per_round is None else self.per_round
+
+    @property
+    def byzantine_per_round(self) -> int:
+        """The mean number of Byzantine devices in a round, rounded up."""
+        return -(-self.byzantine_count * self.participants // self.count)
+
+    @property
+    def tolerated_per_round(self) -> int:
+        """The number of Byzantine devices that the aggregator expects in one round."""
+        if self.participants == self.count:
+            return self.tolerated
+        return _tolerated_of_drawn(self.count, self.tolerated, self.participants)
+
+    @property
+    def skips_rounds(self) -> bool:
+        """True if a round with too few replies closes without changing the model."""
+        return self.too_few == "skip" or (self.too_few == "repeat" and self.per_round is not None)
+
+    def probability_of_more(self, byzantine: int) -> float:
+        """The probability that a round draws more than this number of the f attackers."""
+        return _probability_of_more(self.count, self.tolerated, self.participants, byzantine)
+
+
+def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
+    """The ids of the Byzantine devices of a round."""
+    if isinstance(devices.byzantine, tuple):
+        return frozenset(devices.byzantine)
+    rng = run_generator(seed, Stream.BYZANTINE, round if devices.redraw else 0)
+    return frozenset(rng.permutation(devices.count)[: devices.byzantine].tolist())
+
+
+def draw_participants(
+    devices: Devices, seed: int, round: int, connected: Collection[int] | None = None
+) -> tuple[int, ...] | None:
+    """Draw the ascending ids of a round's participants; None if all devices participate.
+
+    They are the first connected devices in a random order of all devices, so that the absence of a
+    device that was not drawn does not change the draw.
+    """
+    if devices.per_round is None:
+        return None
+    order = run_generator(seed, Stream.PARTICIPANTS, round).permutation(devices.count).tolist()
+    if connected is not None:
+        order = [device for device in order if device in connected]
+    return tuple(sorted(order[: devices.per_round]))
+
+
+def describe_participants(devices: Devices) -> str | None:
+    """Describe partial participation and its risk in one line; None if all devices participate."""
+    if devices.per_round is None:
+        return None
+    text = f"{devices.per_round} of {devices.count} participate in each round"
+    if devices.tolerated:
+        expected = devices.tolerated_per_round
+        probability = devices.probability_of_more(expected)
+        rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
+        text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
+    return text
+
+
+@cache
+def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
+    """The smallest number of attackers that is almost never exceeded, capped below half."""
+    most, ways, draws = (drawn - 1) // 2, 0, comb(count, drawn)
+    for byzantine in range(min(f, drawn), 0, -1):  # `ways` counts draws with at least that many
+        ways += comb(f, byzantine) * comb(count - f, drawn - byzantine)
+        if ways * _ROUNDS_PER_FAILURE >= draws:
+            return min(byzantine, most)
+    return 0
+
+
+def _probability_of_more(count: int, f: int, drawn: int, byzantine: int) -> float:
+    """The upper tail of the hypergeometric distribution."""
+    drawn_byzantine = range(byzantine + 1, min(f, drawn) + 1)
+    ways = sum(comb(f, i) * comb(count - f, drawn - i) for i in drawn_byzantine)
+    return ways / comb(count, drawn)
+
+
+def process_groups(
+    devices: Devices, seed: int, per_process: int
+) -> tuple[tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...]]:
+    """The device ids of each comlad-device process, and of each comlad-byzantine process.
+
+    With `redraw` any device may become Byzantine. All devices then run comlad-byzantine, which
+    attacks only in the rounds for which they are drawn.
+    """
+    if devices.redraw and devices.byzantine_count:
+        honest: Sequence[int] = ()
+        byzantine: Sequence[int] = range(devices.count)
+    else:
+        drawn = byzantine_devices(devices, seed)
+        honest = [device for device in range(devices.count) if device not in drawn]
+        byzantine = sorted(drawn)
+    return _chunks(honest, per_process), _chunks(byzantine, per_process)
+
+
+def _chunks(ids: Sequence[int], size: int) -> tuple[tuple[int, ...], ...]:
+    return tuple(tuple(ids[start : start + size]) for start in range(0, len(ids), size))

@@ -1,0 +1,71 @@
+"""Hooks: features that observe rounds, such as audits, without being a stage of the method."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from numpy.typing import NDArray
+
+from comlad.compression import Buffer, Payload
+from comlad.engine._plan import RoundPlan, ServerState
+from comlad.engine._roster import Cohort
+
+
+class HookState(NamedTuple):
+    """A hook's state in a snapshot: JSON-serializable values, and arrays by name."""
+
+    values: Mapping[str, Any]
+    arrays: Mapping[str, NDArray[Any]]
+
+
+class RoundHook:
+    """Observes the rounds on the server. Each round calls the methods in the order listed here.
+
+    `record` and `state` may be called after the next round has opened, but before it closes.
+
+    Attributes:
+        name: The hook's name in snapshots.
+        rounds: The number of rounds that the hook requires; the run is extended if necessary.
+    """
+
+    name = ""
+    rounds = 0
+
+    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+        """Start observing a round, and return the plan to broadcast."""
+        return plan
+
+    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
+        """See a reply before it is decoded, and return its index bytes without the hook's trailer.
+
+        Raises:
+            MessageError: The reply must be rejected.
+        """
+        return indices
+
+    def closing(self) -> bool:
+        """Prepare for the round to close. Return True to have distances measured."""
+        return False
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        """See the server's state after the round."""
+
+    def record(self) -> Mapping[str, Any]:
+        """The fields that the hook adds to the `Participation` of the last closed round."""
+        return {}
+
+    def state(self) -> HookState:
+        """The state from which the hook can resume after the last closed round."""
+        return HookState({}, {})
+
+
+class DeviceHook(Protocol):
+    """The device's half of a hook, which may append a trailer to each reply."""
+
+    def __call__(
+        self,
+        devices: Sequence[int],
+        payloads: Sequence[Payload | None],
+        before: Mapping[int, Any],
+        after: Mapping[int, Any],
+    ) -> list[Payload | None]:
+        """Return the payloads to send, given each `DeviceState` before and after the round."""

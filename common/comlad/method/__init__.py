@@ -1,0 +1,70 @@
+"""The stages of a training round. A `Method` holds one implementation of each.
+
+    downlink → local update → estimator → compressor → aggregator → server optimizer
+
+The engine calls the stages and never asks which implementation it has. To add one, write a class
+in the stage's module and select it in that module's factory function. A stage with new settings
+also needs them in its settings class, and in `comlad.wire.Welcome` if it runs on devices.
+"""
+
+from comlad.method._aggregator import (
+    Aggregate,
+    AggregatorInput,
+    Collector,
+    RoundAggregator,
+    Skipped,
+    round_aggregator,
+)
+from comlad.method._downlink import (
+    MAX_UPDATES,
+    Downlink,
+    FullModel,
+    SentModel,
+    add_change,
+    downlink_stage,
+    model_checksum,
+)
+from comlad.method._local_steps import TRAINED_ROUNDS, Local
+from comlad.method._local_update import LocalResult, LocalUpdate, local_update
+from comlad.method._method import (
+    MASK_KEY_BYTES,
+    DeviceMethod,
+    Method,
+    StateLayout,
+    split_keys,
+    uncompressed,
+)
+from comlad.method._server_optimizer import ServerOptimizer, Stepped, is_finite
+from comlad.method._tasks import Sampling, TaskBatch
+
+__all__ = [
+    "MASK_KEY_BYTES",
+    "MAX_UPDATES",
+    "TRAINED_ROUNDS",
+    "Aggregate",
+    "AggregatorInput",
+    "Collector",
+    "DeviceMethod",
+    "Downlink",
+    "FullModel",
+    "Local",
+    "LocalResult",
+    "LocalUpdate",
+    "Method",
+    "RoundAggregator",
+    "Sampling",
+    "SentModel",
+    "ServerOptimizer",
+    "Skipped",
+    "StateLayout",
+    "Stepped",
+    "TaskBatch",
+    "add_change",
+    "downlink_stage",
+    "is_finite",
+    "local_update",
+    "model_checksum",
+    "round_aggregator",
+    "split_keys",
+    "uncompressed",
+]

@@ -1,0 +1,364 @@
+"""The aggregator stage: collect the devices' vectors in a suitable form, and combine them.
+
+The form depends on the method. A dense matrix always works. Sparse vectors, the columns of a shared
+mask, and blocks of long vectors save time and memory where the aggregator supports them.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any, NamedTuple, Protocol, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation import (
+    AGGREGATORS,
+    PREAGGREGATORS,
+    AdaptiveRobustClipping,
+    Aggregation,
+    Clipping,
+    Context,
+    NormOverflowError,
+    Rows,
+    SparseAggregator,
+    squared_distances_to,
+)
+from comlad.coding import Coding, DecodableCoding, ReceivedVectors
+from comlad.compression import (
+    Compressor,
+    Payload,
+    RoundRobin,
+    Sparsifier,
+    chain_stages,
+    mask_for,
+    mask_scope,
+)
+from comlad.config import has_shortcut
+from comlad.estimators import Estimator, Vector, aggregates_messages
+from comlad.method import _sparse
+from comlad.process.memory import recycled, reserve, spooled
+from comlad.rng import Stream, run_generator
+
+_Arrays = Mapping[str, NDArray[np.generic]]
+
+# From this number of coordinates on, a matrix costs more time and memory than it saves.
+_LONG = 2**18
+# Payloads with more than this fraction of the coordinates are aggregated faster as a matrix.
+_MAX_DENSITY = 0.1
+
+
+class Skipped(NamedTuple):
+    """The result of a stage that cannot update the model in this round."""
+
+    reason: str
+
+
+class AggregatorInput(NamedTuple):
+    """Everything an aggregator needs in a round, apart from the vectors.
+
+    Args:
+        context: f, the weights and the device id of each vector.
+        seed: The seed of the run.
+        round: t.
+        tasks: T_i of all N devices, shape (N,).
+        state: The stage's state after the previous round.
+        measure: If true, the result includes the distances.
+    """
+
+    context: Context
+    seed: int
+    round: int
+    tasks: NDArray[np.intp]
+    state: _Arrays
+    measure: bool
+
+
+class Aggregate(NamedTuple):
+    """The result of the aggregator stage.
+
+    Args:
+        values: g_t, shape (Q,) or that of `columns`; or the reason why there is no aggregate.
+        columns: The ascending coordinates outside which g_t is zero; None for all.
+        is_scratch: If true, no one else holds `values`, and the next stage may overwrite it.
+        distances: ‖v_i − g_t‖ of each vector; empty if it was not measured.
+        kept: g_t for the next round; None if no stage needs it, since it is as large as the model.
+        state: The stage's new state, such as the devices that a decoder suspects.
+        suspects: The ids of devices that a gradient code identified as Byzantine.
+        decode_failed: True if a gradient code could not be decoded.
+    """
+
+    values: Vector | Skipped
+    columns: NDArray[Any] | None = None
+    is_scratch: bool = False
+    distances: Sequence[float] = ()
+    kept: Vector | None = None
+    state: _Arrays = MappingProxyType({})
+    suspects: tuple[int, ...] = ()
+    decode_failed: bool = False
+
+
+class Collector(Protocol):
+    """Stores the vectors of one round as they arrive."""
+
+    def add(self, device: int, payload: Payload) -> None:
+        """Store a payload that has been validated."""
+
+    def take(self, devices: Sequence[int]) -> Any:
+        """Hand over the vectors of these devices, in ascending order of id, and forget all."""
+
+
+@dataclass(frozen=True, eq=False)
+class RoundAggregator:
+    """Aggregates a dense matrix of shape (n, width); the base class of all aggregator stages.
+
+    Args:
+        aggregation: The aggregator with its pre-aggregators.
+        width: The length of a vector.
+        dtype: The type of the vectors.
+        model_dtype: The type of the model.
+        keeps_aggregate: True if the next round needs this round's aggregate.
+        allows_columns: True if the server optimizer can apply an aggregate with `columns`.
+        may_overflow: True if the server derives the vectors from the replies, so that they may not
+            be finite even though every accepted reply is.
+    """
+
+    aggregation: Aggregation
+    width: int
+    dtype: np.dtype[Any]
+    model_dtype: np.dtype[Any]
+    keeps_aggregate: bool
+    allows_columns: bool
+    may_overflow: bool
+
+    @property
+    def uses_shared_mask(self) -> bool:
+        """True if the aggregate is zero outside the round's shared mask."""
+        return False
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        """The reason why n vectors, f of them Byzantine, are too few; None if they may suffice."""
+        return self.aggregation.shortfall(n, f)
+
+    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+        """Create the collector for a round with these participants and this shared mask key."""
+        return _Matrix(devices, self.width, self.dtype)
+
+    def __call__(self, vectors: Any, given: AggregatorInput) -> Aggregate:
+        """Combine the vectors that this stage's collector has handed over."""
+        result = self._combine(vectors, given)
+        if self.keeps_aggregate and not isinstance(result.values, Skipped):
+            return result._replace(kept=result.values, is_scratch=False)
+        return result
+
+    def _combine(self, vectors: Any, given: AggregatorInput) -> Aggregate:
+        context = given.context
+        # Accepted replies are finite, so a stand-in with the same number of rows spares a pass.
+        rows = vectors if self.may_overflow else np.zeros((len(context.devices or ()), 1))
+        reason = self.aggregation.shortfall_of(rows, context)
+        if reason is not None:
+            return Aggregate(Skipped(reason))
+        try:
+            return self._aggregate(vectors, context, given.measure)
+        except NormOverflowError as error:  # the run has diverged
+            return Aggregate(Skipped(str(error)))
+
+    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+        values = self.aggregation(vectors, context)
+        distances = np.sqrt(squared_distances_to(vectors, values)).tolist() if measure else ()
+        return Aggregate(values, distances=distances)
+
+    def _empty(self) -> Vector:
+        return recycled(self.width, np.float64 if self.keeps_aggregate else self.model_dtype)
+
+
+def round_aggregator(
+    dense: RoundAggregator,
+    coding: Coding,
+    estimator: Estimator,
+    compressors: Sequence[Compressor],
+    rounding: float,
+) -> RoundAggregator:
+    """Select the cheapest aggregator stage for a method.
+
+    Args:
+        dense: The stage that works for every method without a decoder.
+        coding: The gradient code.
+        estimator: The estimator.
+        compressors: Every compressor that a reply may use.
+        rounding: The relative rounding error of a received vector.
+    """
+    settings, aggregation = vars(dense), dense.aggregation
+    if isinstance(coding, DecodableCoding):
+        settings = vars(replace(dense, may_overflow=True))
+        return _Decoder(**settings, coding=coding, rounding=rounding)
+    if not aggregates_messages(estimator):
+        return dense
+    first = chain_stages(compressors[0])[0]
+    if isinstance(first, Sparsifier) and len(compressors) == 1:
+        builtin = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
+        is_builtin = {type(aggregation.rule), *map(type, aggregation.before)} <= builtin
+        # Round-robin is defined this way. For other masks it is an optimization.
+        ignores_zeros = is_builtin and not aggregation.uses_previous
+        if mask_scope(first) == "round" and (isinstance(first, RoundRobin) or ignores_zeros):
+            return _MaskAggregator(**settings, compressor=compressors[0])
+        if (
+            set(map(type, aggregation.before)) <= {Clipping, AdaptiveRobustClipping}
+            and first.kept_count(dense.width) <= _MAX_DENSITY * dense.width
+            and has_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
+        ):
+            return _SparseAggregator(**settings)
+    is_long = dense.width >= _LONG and aggregation.reads_rows
+    return _BlockAggregator(**settings) if is_long else dense
+
+
+@dataclass(frozen=True, eq=False)
+class _MaskAggregator(RoundAggregator):
+    """Aggregates only the columns of the mask that all devices share."""
+
+    compressor: Compressor
+
+    @property
+    def uses_shared_mask(self) -> bool:
+        return True
+
+    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+        columns = mask_for(self.compressor, self.width, mask_key)
+        assert columns is not None
+        return _MaskedMatrix(devices, columns, self.dtype)
+
+    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+        matrix, columns = vectors
+        if context.previous is not None:
+            context = replace(context, previous=context.previous[columns])
+        result = super()._aggregate(matrix, context, measure)
+        if self.allows_columns:
+            return result._replace(columns=columns)
+        values = self._empty()
+        values.fill(0)
+        values[columns] = result.values
+        return result._replace(values=values, is_scratch=True)
+
+
+class _BlockAggregator(RoundAggregator):
+    """Aggregates long vectors one block of columns at a time, as they were received."""
+
+    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+        return _Payloads(shares_indices=bool(mask_key), dtype=self.dtype)
+
+    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+        rows = Rows(vectors, self.width, self.dtype)
+        values = self.aggregation.by_blocks(rows, context, self._empty())
+        distances = np.sqrt(squared_distances_to(rows, values)).tolist() if measure else ()
+        return Aggregate(values, None, True, distances)
+
+
+class _SparseAggregator(RoundAggregator):
+    """Aggregates sparse vectors without expanding them."""
+
+    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+        return _Payloads(shares_indices=bool(mask_key))
+
+    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+        rule, clipped, columns = cast("SparseAggregator", self.aggregation.rule), vectors, None
+        for clipping in self.aggregation.before:
+            clipped = _sparse.clipped(clipping, clipped, context, self.dtype)
+        if self.allows_columns and _sparse.is_mostly_zero(clipped, self.width):
+            columns, values = _sparse.aggregate_nonzero(rule, clipped, context, self.width)
+        else:
+            values = _sparse.aggregate_into(rule, clipped, context, self._empty())
+        distances = _sparse.distances(vectors, values, columns) if measure else ()
+        return Aggregate(values, columns, columns is None, distances)
+
+
+@dataclass(frozen=True, eq=False)
+class _Decoder(RoundAggregator):
+    """Decodes the exact mean from a gradient code such as DRACO; aggregates if that fails."""
+
+    coding: DecodableCoding
+    rounding: float
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None  # only decoding tells whether the vectors suffice
+
+    def _combine(self, vectors: Any, given: AggregatorInput) -> Aggregate:
+        devices = given.context.devices or ()
+        received = ReceivedVectors(
+            vectors=vectors,
+            devices=devices,
+            tasks=given.tasks[list(devices)],
+            device_count=len(given.tasks),
+            rng=run_generator(given.seed, Stream.DECODING, given.round),
+            state=given.state,
+            rounding=self.rounding,
+        )
+        decoded = self.coding.decode(received)
+        if decoded.mean is not None:
+            result = Aggregate(decoded.mean)
+        elif self.coding.on_failure == "skip":
+            reason = "decoding failed: no set of Byzantine devices explains the replies"
+            result = Aggregate(Skipped(reason))
+        else:
+            result = super()._combine(self.coding.unbiased_estimates(received), given)
+        failed = decoded.mean is None
+        return result._replace(state=decoded.state, suspects=decoded.suspects, decode_failed=failed)
+
+
+class _Matrix:
+    """Collects one row per participant, ordered by id: float addition is not associative."""
+
+    def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
+        self._rows = {device: row for row, device in enumerate(devices)}
+        size = len(devices) * width
+        is_long = width >= _LONG  # then it may be spooled to a file
+        flat = (
+            np.frombuffer(reserve(size * dtype.itemsize), dtype)
+            if is_long
+            else np.empty(size, dtype)
+        )
+        self._matrix: Any = flat.reshape(len(devices), width)
+
+    def add(self, device: int, payload: Payload) -> None:
+        payload.write_to(self._matrix[self._rows[device]])
+
+    def take(self, devices: Sequence[int]) -> Any:
+        matrix, self._matrix = self._matrix, None
+        if len(devices) < len(matrix):  # compact in place: a copy would double the memory
+            for row, device in enumerate(devices):
+                matrix[row] = matrix[self._rows[device]]
+        return matrix[: len(devices)]
+
+
+class _MaskedMatrix(_Matrix):
+    """Collects only the values in the columns of a shared mask."""
+
+    def __init__(self, devices: Sequence[int], columns: NDArray[Any], dtype: np.dtype[Any]) -> None:
+        super().__init__(devices, len(columns), dtype)
+        self._columns = columns
+
+    def add(self, device: int, payload: Payload) -> None:
+        self._matrix[self._rows[device]] = payload.values
+
+    def take(self, devices: Sequence[int]) -> Any:
+        return super().take(devices), self._columns
+
+
+class _Payloads:
+    """Collects indices and values as received; values wider than `dtype` are narrowed to it."""
+
+    def __init__(self, *, shares_indices: bool, dtype: np.dtype[Any] | None = None) -> None:
+        self._shares_indices, self._dtype = shares_indices, dtype
+        self._vectors: dict[int, _sparse.SparseVector] = {}
+
+    def add(self, device: int, payload: Payload) -> None:
+        indices: Any = payload.indices
+        values = payload.values
+        if indices is not None and not self._shares_indices:
+            indices = indices.astype(np.int32)
+        if self._dtype is not None and values.itemsize > self._dtype.itemsize:
+            values = values.astype(self._dtype)
+        self._vectors[device] = _sparse.SparseVector(indices, spooled(values))
+
+    def take(self, devices: Sequence[int]) -> Any:
+        vectors, self._vectors = self._vectors, {}
+        return [vectors[device] for device in devices]

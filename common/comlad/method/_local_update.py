@@ -1,0 +1,217 @@
+"""The local update stage: the vector that a device computes from its data in a round.
+
+Every stage computes M devices at once. The result of a device is bit-identical regardless of the
+other devices in the batch.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.coding import Coding, DecodableCoding
+from comlad.config import has_shortcut
+from comlad.estimators import (
+    LAST_MODEL,
+    Estimator,
+    LocalGradient,
+    StateVectors,
+    Vector,
+    start_model,
+)
+from comlad.method._local_steps import Local, LocalTraining, map_rows
+from comlad.method._tasks import Minibatches, TaskBatch
+from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
+from comlad.steps import Optimizer
+
+# The gradient of each device, and the new state of its optimizer (empty without one).
+LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
+
+# From this number of parameters on, computing only the coordinates that are sent saves time.
+_LARGE = 2**14
+
+
+@dataclass(frozen=True, eq=False)
+class LocalUpdate:
+    """The coded gradient at x_t (LAD, Algorithm 1); the base class of all local updates.
+
+    Args:
+        objective: The functions f_1..f_N. It may lack subsets that these devices never compute.
+        coding: The gradient code.
+        device_count: N.
+        minibatches: Draws the samples of each round.
+    """
+
+    objective: Objective
+    coding: Coding
+    device_count: int
+    minibatches: Minibatches = field(default_factory=Minibatches)
+
+    @property
+    def optimizer(self) -> Optimizer | None:
+        """The optimizer whose state a device keeps between rounds."""
+        return None
+
+    @property
+    def update_objective(self) -> Objective:
+        """The objective whose "gradient" of a subset is that subset's update."""
+        return self.objective
+
+    @property
+    def rounding(self) -> float:
+        """The relative difference by which gradients of different hosts may be rounded."""
+        return rounding_bound(self.objective, self.minibatches.size)
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        """Compute the update of each device, given its state before the round."""
+        model, full_round = batch.model, batch.full_round
+        rows = self._coded_gradients(batch, model)
+        return [LocalGradient(model, row, None, full_round) for row in rows], [{}] * len(rows)
+
+    def lazy(self) -> "LocalUpdate":
+        """An equivalent stage that computes only the coordinates that are read, if that pays."""
+        if (
+            type(self) is LocalUpdate
+            and self.objective.dimension >= _LARGE
+            and self.minibatches.size is None
+            and has_shortcut(type(self.objective), "gradients", "gradients_at")
+            and has_shortcut(type(self.coding), "encode", "coordinate_wise")
+        ):
+            return _LazyGradients(self.objective, self.coding, self.device_count)
+        return self
+
+    def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
+        """The coded gradient of each device at a model, shape (M, width)."""
+        if batch.samples is None:
+            needed, rows = _distinct_subsets(batch.subsets, self.device_count)
+            gradients = self.update_objective.gradients(model, needed)
+        else:
+            rows = np.arange(batch.subsets.size).reshape(batch.subsets.shape)
+            sampled = cast("FiniteSumObjective", self.update_objective)
+            gradients = sampled.sampled_gradients(model, batch.subsets.ravel(), batch.samples)
+        return self.coding.encode(gradients, rows, batch.tasks, self.device_count)
+
+
+def local_update(
+    objective: Objective,
+    coding: Coding,
+    device_count: int,
+    *,
+    estimator: Estimator,
+    local: Local,
+    batch_size: int | None,
+) -> LocalUpdate:
+    """Select the local update for these settings."""
+    steps = local.steps if local.steps > 1 or local.optimizer is not None else None
+    minibatches = Minibatches(batch_size, steps, isinstance(coding, DecodableCoding))
+    common = objective, coding, device_count, minibatches
+    if local.optimizer is not None:
+        return _ModelChanges(*common, local=local, estimator=estimator)
+    if local.steps > 1:
+        return _PseudoGradients(*common, local=local)
+    return _GradientPairs(*common) if estimator.uses_last_model else LocalUpdate(*common)
+
+
+class _GradientPairs(LocalUpdate):
+    """Also computes the gradient of the same samples at the previous model (variance reduction)."""
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        gradients, _ = result = super().__call__(batch, states)
+        rows_by_model = defaultdict(list)  # devices with the same last model are computed together
+        for row, state in enumerate(states):
+            if LAST_MODEL in state and not batch.full_round:
+                rows_by_model[id(state[LAST_MODEL])].append(row)
+        for rows in rows_by_model.values():
+            part = batch if len(rows) == len(states) else batch.select(rows)
+            vectors = self._coded_gradients(part, states[rows[0]][LAST_MODEL])
+            for row, vector in zip(rows, vectors, strict=True):
+                gradients[row].at_last_model = vector
+        return result
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class _PseudoGradients(LocalUpdate):
+    """Takes K plain SGD steps on each subset, and codes the sums of their gradients (FedAvg)."""
+
+    local: Local
+
+    @cached_property
+    def update_objective(self) -> LocalTraining:
+        return LocalTraining(self.objective, self.local)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class _ModelChanges(_PseudoGradients):
+    """Takes K steps with an optimizer, and returns x_t − y, where y is the resulting model.
+
+    This is the inner loop of DiLoCo (Douillard et al., arXiv 2311.08105, Algorithm 1).
+    """
+
+    estimator: Estimator
+
+    @property
+    def optimizer(self) -> Optimizer | None:
+        return self.local.optimizer
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        def train(row: int) -> tuple[LocalGradient, StateVectors]:
+            own = start_model(self.estimator, batch.model, states[row])
+            task = batch.subsets[row], batch.samples_of(row)
+            state = self.update_objective.optimize(own, *task, states[row])
+            return LocalGradient(batch.model, np.subtract(batch.model, own, out=own)), state
+
+        changes, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
+        return list(changes), trained
+
+
+class _LazyGradients(LocalUpdate):
+    """Defers gradients until the sparsifier has chosen coordinates; 4.5× faster if 1% are kept."""
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        devices, load = batch.subsets.shape
+        if devices > 1 and load > 1:  # devices that share subsets reuse whole gradients
+            return super().__call__(batch, states)
+        vectors = (cast("Vector", _LazyVector(self, batch, row)) for row in range(devices))
+        return [LocalGradient(batch.model, vector) for vector in vectors], [{}] * devices
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _LazyVector:
+    """A multiple of a device's coded gradient that supports only scaling and indexing."""
+
+    stage: LocalUpdate
+    batch: TaskBatch
+    row: int
+    factor: float = 1.0
+
+    __array_ufunc__ = None  # makes numpy scalars defer to __rmul__
+
+    def __len__(self) -> int:
+        return len(self.batch.model)
+
+    def __rmul__(self, factor: float) -> "_LazyVector":
+        return _LazyVector(self.stage, self.batch, self.row, factor * self.factor)
+
+    def __getitem__(self, indices: NDArray[Any]) -> Vector:
+        stage, subsets = self.stage, self.batch.subsets[self.row]
+        objective = cast("PartialObjective", stage.objective)
+        gradients = objective.gradients_at(self.batch.model, subsets, indices)
+        rows, task = np.arange(len(subsets))[None], self.batch.tasks[[self.row]]
+        values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
+        return values if self.factor == 1 else self.factor * values
+
+
+def _distinct_subsets(
+    subsets: NDArray[np.intp], count: int
+) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    """The distinct subsets of all tasks, and the positions of each task's subsets among them."""
+    if len(subsets) == 1:  # the subsets of one task are distinct
+        return subsets[0], np.arange(subsets.size)[None]
+    is_needed = np.zeros(count, bool)
+    is_needed[subsets] = True
+    (distinct,) = is_needed.nonzero()
+    return distinct, subsets if len(distinct) == count else np.searchsorted(distinct, subsets)

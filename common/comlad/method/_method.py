@@ -1,0 +1,171 @@
+"""`Method`: the stages of a round, and the facts that follow from their combination."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.random import Generator
+
+from comlad.coding import Coding, coded_dtype
+from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
+from comlad.estimators import Estimator
+from comlad.method._aggregator import RoundAggregator
+from comlad.method._downlink import FullModel
+from comlad.method._local_update import LocalUpdate
+from comlad.method._server_optimizer import ServerOptimizer
+from comlad.steps import Optimizer
+
+MASK_KEY_BYTES = 16
+
+
+class StateLayout(NamedTuple):
+    """The state that a device keeps between rounds: its estimator's and its optimizer's.
+
+    Both are stored in one mapping, so that they are rolled back, saved and audited together.
+    """
+
+    estimator: Estimator
+    optimizer: Optimizer | None
+
+    @property
+    def has_optimizer(self) -> bool:
+        return self.optimizer is not None
+
+    @property
+    def vectors(self) -> int:
+        """The number of model-sized vectors in the state of one device."""
+        moments = () if self.optimizer is None else self.optimizer.moment_names
+        return self.estimator.state_size.device + len(moments)
+
+    @property
+    def on_devices(self) -> bool:
+        """True if devices keep any state."""
+        return self.has_optimizer or self.estimator.state_size.device > 0
+
+    @property
+    def is_stateful(self) -> bool:
+        """True if the devices or the server keep per-device state."""
+        return self.on_devices or self.estimator.state_size.server > 0
+
+    @property
+    def is_recoverable(self) -> bool:
+        """True if the server has a copy of the whole state, so that a device can restore it."""
+        return not self.has_optimizer and self.vectors == len(self.estimator.replicated)
+
+    @property
+    def is_identified_by_reply(self) -> bool:
+        """True if a saved state is identified by the CRC-32 of the reply that produced it.
+
+        An optimizer's state is saved to disk, where a different run may have left one for the same
+        round. The checksum of a replicated vector tells them apart if there is one.
+        """
+        return self.has_optimizer and not self.estimator.replicated
+
+
+@dataclass(frozen=True, eq=False)
+class DeviceMethod:
+    """The stages that run on a device."""
+
+    local: LocalUpdate
+    estimator: Estimator
+    compressor: Compressor
+
+    @property
+    def coding(self) -> Coding:
+        return self.local.coding
+
+    @property
+    def device_count(self) -> int:
+        return self.local.device_count
+
+    @cached_property
+    def width(self) -> int:
+        """The length of a coded vector: Q, unless the gradient code makes it longer."""
+        return self.coding.width(self.local.objective.dimension)
+
+    @cached_property
+    def dtype(self) -> np.dtype[Any]:
+        """The type of coded vectors, float64 or float32."""
+        return coded_dtype(self.coding, self.local.objective.dtype)
+
+    @property
+    def rounding(self) -> float:
+        """The relative rounding error of a received vector, including that of its encoding."""
+        return self.local.rounding + float(np.finfo(uncompressed(self.compressor).dtype or "d").eps)
+
+    @cached_property
+    def state(self) -> StateLayout:
+        return StateLayout(self.estimator, self.local.optimizer)
+
+    @cached_property
+    def possible_compressors(self) -> tuple[Compressor, ...]:
+        """The configured compressor, and `uncompressed` if the estimator ever bypasses it."""
+        flags = False, True
+        if any(self.estimator.sends_uncompressed(full, first) for full in flags for first in flags):
+            return self.compressor, uncompressed(self.compressor)
+        return (self.compressor,)
+
+    def compressors(self, full_round: bool, is_first: Iterable[bool]) -> list[Compressor]:
+        """The compressor of each device in a round, given whether this is its first reply."""
+        later, first = (
+            self.possible_compressors[self.estimator.sends_uncompressed(full_round, flag)]
+            for flag in (False, True)
+        )
+        return [first if flag else later for flag in is_first]
+
+
+@dataclass(frozen=True, eq=False)
+class Method(DeviceMethod):
+    """All stages of a round.
+
+    Args:
+        seed: The seed of the server's random streams.
+        trailer_bytes: The number of bytes that hooks append to each reply.
+    """
+
+    downlink: FullModel
+    aggregator: RoundAggregator
+    optimizer: ServerOptimizer
+    seed: int
+    trailer_bytes: int = 0
+
+    @cached_property
+    def max_payload_bytes(self) -> int:
+        """The size of the largest payload that a device may send in any round."""
+        sizes = (each.max_bytes(self.width) for each in self.possible_compressors)
+        return max(sizes) + self.trailer_bytes
+
+    def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
+        """Draw the key of a mask that all devices share, and the keys of per-device masks.
+
+        Both are empty unless the compressor lets the server choose the coordinates.
+        """
+        scope, first = mask_scope(self.compressor), chain_stages(self.compressor)[0]
+        if scope == "device":
+            return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
+        if scope == "none":
+            return b"", ()
+        key = rng.bytes(MASK_KEY_BYTES)  # always drawn, so that later draws do not shift
+        return first.mask_key(self.seed, round) if isinstance(first, RoundRobin) else key, ()
+
+    def draw_full_round(self, rng: Generator, has_replies: bool) -> bool:
+        """Decide whether devices use all their samples instead of a minibatch in a round.
+
+        Variance-reduced estimators start with a full round, and repeat one at random.
+        """
+        chance = self.estimator.full_round_probability
+        return chance > 0 and (not has_replies or bool(rng.random() < chance))
+
+
+def uncompressed(compressor: Compressor) -> Identity:
+    """The identity compressor with the float precision of the given compressor."""
+    double = any(getattr(stage, "dtype", None) == "float64" for stage in chain_stages(compressor))
+    return Identity("float64" if double else "float32")
+
+
+def split_keys(data: bytes) -> tuple[bytes, ...]:
+    """Split concatenated mask keys."""
+    starts = range(0, len(data), MASK_KEY_BYTES)
+    return tuple(data[start : start + MASK_KEY_BYTES] for start in starts)

@@ -1,0 +1,122 @@
+"""The tasks of several devices in one round, and the minibatches that they draw."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple, cast
+
+import numpy as np
+from numpy.random import Generator
+from numpy.typing import NDArray
+
+from comlad.config import invalid, require
+from comlad.estimators import Vector
+from comlad.problems import FiniteSumObjective, Objective
+from comlad.rng import Purpose, device_generator
+
+# Positions of samples in a subset: shape (b,), or (K, b) for K local steps.
+Samples = Sequence[NDArray[np.intp]]
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """The [sampling] table.
+
+    Args:
+        batch_size: b, the number of samples that a device draws from each of its subsets per
+            gradient, uniformly and without replacement (default: all samples).
+    """
+
+    batch_size: int | None = None
+
+    def __post_init__(self) -> None:
+        size = self.batch_size
+        require(size is None or 1 <= size < 2**31, "batch_size", size, "must be from 1 to 2^31 − 1")
+
+    def share(self, objective: Objective) -> float:
+        """b/m, the fraction of all samples that is drawn in a round.
+
+        Raises:
+            ConfigError: A subset has no samples to draw from.
+        """
+        size = self.batch_size
+        if size is None:
+            return 1.0
+        if not isinstance(objective, FiniteSumObjective) or not objective.sizes.min():
+            hint = "minibatches require a problem with samples in every subset"
+            raise invalid("batch_size", size, "must not be set", hint, code="conflict")
+        return float(np.minimum(objective.sizes, size).sum() / objective.sizes.sum())
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TaskBatch:
+    """The tasks of M devices that are computed together, with one row per device.
+
+    Args:
+        round: t.
+        plan_id: The round's random id, which all devices know.
+        model: x_t as the devices received it, shape (Q,).
+        full_round: If true, devices use all their samples instead of a minibatch.
+        keys: The random key of each device.
+        tasks: T_i of each device, shape (M,).
+        subsets: The d subsets of each task, shape (M, d).
+        samples: One minibatch per entry of `subsets`, in row-major order; None for all samples.
+    """
+
+    round: int
+    plan_id: int
+    model: Vector
+    full_round: bool
+    keys: Sequence[bytes]
+    tasks: NDArray[np.intp]
+    subsets: NDArray[np.intp]
+    samples: Samples | None = None
+
+    def samples_of(self, row: int) -> Samples | None:
+        """The minibatches of one device, one per subset; None for all samples."""
+        load = self.subsets.shape[1]
+        return None if self.samples is None else self.samples[row * load : (row + 1) * load]
+
+    def select(self, rows: Sequence[int]) -> "TaskBatch":
+        """The batch of the devices in these rows."""
+        samples = self.samples and [each for row in rows for each in self.samples_of(row) or ()]
+        keys, tasks, subsets = [self.keys[i] for i in rows], self.tasks[rows], self.subsets[rows]
+        return replace(self, keys=keys, tasks=tasks, subsets=subsets, samples=samples)
+
+
+class Minibatches(NamedTuple):
+    """Draws the minibatches of a round.
+
+    Args:
+        size: b; None for all samples.
+        steps: K, if a device needs one minibatch per local step.
+        by_subset: If true, all devices draw the same minibatch from a subset. A gradient code can
+            be decoded only if their gradients of that subset are equal.
+    """
+
+    size: int | None = None
+    steps: int | None = None
+    by_subset: bool = False
+
+    def add_to(self, batch: TaskBatch, objective: Objective) -> TaskBatch:
+        """The same tasks with their minibatches."""
+        if self.size is None or batch.full_round:
+            return batch
+        keys, subsets = batch.keys, batch.subsets
+        if self.by_subset:
+            subsets = subsets.reshape(-1, 1)
+            keys = [np.array([batch.plan_id, k], "<u8").tobytes() for k in subsets.flat]
+        samples: list[NDArray[np.intp]] = []
+        all_sizes = cast("FiniteSumObjective", objective).sizes[subsets].tolist()
+        for key, sizes in zip(keys, all_sizes, strict=True):
+            rng = device_generator(key, Purpose.SAMPLING, batch.round)
+            steps = [[_draw(rng, n, self.size) for n in sizes] for _ in range(self.steps or 1)]
+            samples += map(np.stack, zip(*steps, strict=True)) if self.steps else steps[0]
+        return replace(batch, samples=samples)
+
+
+def _draw(rng: Generator, count: int, size: int) -> NDArray[np.intp]:
+    if size >= count:
+        return np.arange(count)
+    if size == 1:  # draws the same number as `choice`, much faster
+        return rng.integers(count, size=1)
+    return rng.choice(count, size, replace=False, shuffle=False)

@@ -1,0 +1,79 @@
+"""Privacy bookkeeping on the server: count the rounds that devices were sent, to report the true ε.
+
+A round that is sent again after a restart of the server or a device gets new noise and spends
+privacy again. Checkpoints and rounds.jsonl forget such rounds, so the count has its own file.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from comlad.errors import MessageError, Status
+from comlad.privacy import Privacy
+from comlad.wire import ReadyClaims
+from comlad_server._hooks import ServerHook
+
+SENT_ROUNDS = "sent-rounds.txt"
+# The file counts this many rounds in advance, so that few rounds wait for the disk.
+_AHEAD = 15
+
+
+@dataclass(frozen=True)
+class PrivacyBookkeeping(ServerHook):
+    """Admits only devices that add noise. `sent` counts the rounds of a protected run."""
+
+    privacy: Privacy
+    rounds: int
+    sent: "SentRounds | None"
+
+    def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
+        if not claims.adds_noise:
+            reason = "this run requires differential privacy, but the device does not add noise"
+            status = Status.FAILED_PRECONDITION
+            raise MessageError(reason, status, key="adds_noise", code="missing")
+
+    def sending_round(self, devices: Iterable[int]) -> None:
+        if self.sent is not None:
+            self.sent.add(devices)
+
+    def summary(self) -> dict[str, Any]:
+        return {"privacy": self.privacy.guarantee(self.rounds, self.sent.most if self.sent else 0)}
+
+
+class SentRounds:
+    """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts.
+
+    `recorded` is the number of rounds that are known even if the file was lost. The constructor and
+    `add` raise OSError if the file cannot be written.
+    """
+
+    def __init__(self, directory: Path, recorded: int) -> None:
+        self._path, self._by_device = directory / SENT_ROUNDS, Counter[int]()
+        with suppress(FileNotFoundError, ValueError):
+            recorded = max(recorded, int(self._path.read_bytes()))
+        self.most = self._before = recorded
+        self._path.touch()
+        self._write(recorded)
+
+    def add(self, devices: Iterable[int]) -> None:
+        """Count a round before it is sent to these devices."""
+        for device in devices:
+            self._by_device[device] += 1
+            self.most = max(self.most, self._before + self._by_device[device])
+        if self.most > self._written:
+            self._write(self.most + _AHEAD)
+
+    def close(self) -> None:
+        """Take back the rounds that were counted in advance."""
+        with suppress(OSError):  # the bound merely stays higher
+            self._write(self.most)
+
+    def _write(self, count: int) -> None:
+        with self._path.open("r+b", buffering=0) as file:  # in place, so that it is never empty
+            file.write(b"%20d\n" % count)
+            os.fsync(file.fileno())
+        self._written = count
