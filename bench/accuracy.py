@@ -56,7 +56,7 @@ def _accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
     settings = {
         "model_name": "digits",
         "loss_name": "CrossEntropyLoss",
-        "momentum": tables["estimator"]["beta"],
+        "momentum": tables["estimator"]["momentum"],
         "test_loader": DataLoader(_dataset(data.held_out), 128),
         **tables["step"],
     }
