@@ -129,7 +129,7 @@ class Server:
             assert np.isfinite(self._inbox.replies.take_vectors()).all()
             self._renew()
         inbox, stream = self._inbox, rng.choice(STREAMS)
-        before = set(inbox.replies.accepted)
+        before = set(inbox.replies.cohort.accepted)
         self._received += sum(map(len, messages))
         rejections = [
             rejected for data in messages for rejected in rejections_of(inbox, stream, data)
@@ -137,8 +137,8 @@ class Server:
         assert self._counted.total(Direction.UP, Layer.MESSAGE) == self._received
         if not self._received % 8:  # slow
             assert min(self._counted.by_device()["up"]["message"]) >= 0
-        assert set(inbox.replies.accepted) - before <= set(stream)
-        assert not set(inbox.replies.accepted) & set(inbox.replies.rejected)
+        assert set(inbox.replies.cohort.accepted) - before <= set(stream)
+        assert not set(inbox.replies.cohort.accepted) & set(inbox.replies.cohort.rejected)
         assert all(Status(each.status) != Status.INTERNAL for each in rejections)
         return rejections[0].reason if rejections else "accepted"
 

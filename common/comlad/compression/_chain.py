@@ -86,15 +86,6 @@ class Chain:
         sparse = map(self.first.compress, vectors, draws)  # lazy, to keep the order of draws
         return list(map(self._compress_values, sparse, draws))
 
-    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
-        return cast("DataIndependentSparsifier", self.first).draw_indices(dimension, draws)
-
-    def compress_kept(
-        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
-    ) -> Payload:
-        first = cast("DataIndependentSparsifier", self.first)
-        return self._compress_values(first.compress_kept(dimension, indices, values, draws), draws)
-
     def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
         if sparse.indices is None or dense.indices is not None:

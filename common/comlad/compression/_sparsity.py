@@ -142,13 +142,6 @@ class DataIndependentSparsifier(BaseSparsifier):
             return self._payloads(vectors, draws, rows, second)
         return self._payloads(vectors, draws, self.draw_indices_batch(dimension, draws), second)
 
-    def compress_kept(
-        self, dimension: int, indices: Indices, values: NDArray[Any], draws: Draws
-    ) -> Payload:
-        vector = np.zeros(dimension, values.dtype)
-        vector[indices] = values
-        return self._payloads([vector], [draws], [indices], None)[0]
-
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         """The indices of the kept coordinates, ascending."""
         return self.draw_indices_batch(dimension, [draws])[0]

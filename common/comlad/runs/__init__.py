@@ -1,6 +1,6 @@
-"""A run as data: the record of each round, their totals, and the status and summary made of these.
+"""The results of a run: per-round records, running totals, the live status and the final summary.
 
-`RunReader` reads them from a run's directory; `comlad_server` writes the files.
+`comlad_server` writes the files in a run directory, and `RunReader` reads them.
 """
 
 from comlad.runs._bytes import (

@@ -1,8 +1,8 @@
-"""Bytes of a run, counted by direction, layer and device.
+"""Traffic accounting by direction, protocol layer and device.
 
-A stream is the gRPC stream of one device process, given as the ids of its devices. With one device,
-all its bytes count for that device. With several, each device's own part of a message counts for
-the device, and the part that they share for the stream.
+A stream is the gRPC stream of one device process, identified by the ids of its devices. If it has
+one device, all its bytes count for that device. Otherwise, each device's own section of a message
+counts for the device, and the shared remainder counts for the stream.
 """
 
 from collections import defaultdict
@@ -16,23 +16,23 @@ from numpy.typing import NDArray
 
 
 class Direction(IntEnum):
-    """Uplink or downlink, as the devices see it."""
+    """Uplink (device to server) or downlink."""
 
     UP = 0
     DOWN = 1
 
 
 class Layer(IntEnum):
-    """Where bytes are counted; each layer includes the one before it."""
+    """The protocol layer at which bytes are counted; each layer includes the previous one."""
 
     PAYLOAD = 0  # encoded vectors: values, indices, permutations
-    MESSAGE = 1  # serialised protobuf messages
+    MESSAGE = 1  # serialized protobuf messages
     TCP = 2  # the connection, from the kernel's counters: HTTP/2 and TLS included
     LINK = 3  # the network interface, from its counters: all headers included
 
 
 class Traffic(NamedTuple):
-    """Traffic of a network interface, up and down as the devices see it."""
+    """The uplink and downlink traffic of a network interface."""
 
     up_bytes: int
     down_bytes: int
@@ -41,7 +41,7 @@ class Traffic(NamedTuple):
 
 
 class MessagePart(NamedTuple):
-    """The part of a message that belongs to the device in one slot of the stream."""
+    """The section of a message that belongs to the device in one slot of the stream."""
 
     slot: int
     payload_bytes: int
@@ -55,12 +55,12 @@ DeviceBytes = Mapping[str, Mapping[str, list[int]]]
 T = TypeVar("T")
 _Stream = tuple[int, ...]
 
-# Loops over tuples are many times as fast as over the enums.
+# Iterating over a tuple is much faster than iterating over an enum.
 _DIRECTIONS, _LAYERS = tuple(Direction), tuple(Layer)
 _NAMES = tuple(layer.name.lower() for layer in Layer)  # in result files
-# Layers from the system's counters, which may be missing.
+# These layers come from operating system counters, which may be unavailable.
 _MEASURED = (Layer.TCP, Layer.LINK)
-# What is counted for `overhead`, and the place of packets, which only the link layer has.
+# The counts that `overhead` needs. Packets are counted only at the link layer.
 _FRAMING = ("messages", "frames", "packets")
 _PACKETS = 2
 
@@ -71,11 +71,7 @@ _GRPC_PREFIX, _FRAME_HEADER, _MAX_FRAME = 5, 9, 2**22
 
 
 class ByteCount:
-    """The bytes of one round, or of the setup before the rounds.
-
-    Args:
-        devices: N, the number of devices.
-    """
+    """The traffic of one round, or of the setup before the first round."""
 
     def __init__(self, devices: int) -> None:
         # By direction, layer and device.
@@ -95,7 +91,7 @@ class ByteCount:
         count: int,
         slot: int | None = None,
     ) -> None:
-        """Add bytes of the device in a slot of the stream, or bytes that its devices share."""
+        """Count bytes for the device in `slot`, or as shared by the stream if `slot` is None."""
         if slot is not None or len(stream) == 1:
             self._by_device[direction, layer, stream[slot or 0]] += count
         else:
@@ -109,21 +105,17 @@ class ByteCount:
         payload: int = 0,
         parts: Sequence[MessagePart] = (),
     ) -> None:
-        """Add a message on each of several streams, which have equally many devices.
+        """Count one message on each of several streams that have the same number of devices.
 
-        Args:
-            direction: Of the message.
-            streams: Those with a message of these sizes.
-            size: The size of the message.
-            payload: The payload that the devices of a stream share.
-            parts: The devices' own parts of the message.
+        `size` is the size of the whole message, `payload` is the payload that the devices share,
+        and `parts` are the devices' own sections.
         """
         framing, counts = self._framing[direction], self._by_device[int(direction)]
         framing[0] += len(streams)
         framing[1] += len(streams) * -(-(size + _GRPC_PREFIX) // _MAX_FRAME)
-        # Views of the first two layers, which add a single number faster than arrays do.
+        # Updating a single element is faster through a memoryview than through numpy.
         payloads, sizes = counts[0].data, counts[1].data
-        if len(streams[0]) == 1:  # all bytes are the device's
+        if len(streams[0]) == 1:  # all bytes count for the only device
             payload += sum([part.payload_bytes for part in parts])
             for (device,) in streams:
                 payloads[device] += payload
@@ -137,10 +129,7 @@ class ByteCount:
             self.add(direction, Layer.MESSAGE, stream, size - sum([part.bytes for part in parts]))
 
     def add_tcp(self, stream: _Stream, counts: tuple[int, int] | None) -> None:
-        """Add the bytes up and down on a stream's connection.
-
-        None: they are unknown, so that the whole run has no tcp layer.
-        """
+        """Count a connection's (up, down) bytes. None removes the TCP layer from the whole run."""
         if counts is None:
             self._incomplete.add(Layer.TCP)
             return
@@ -149,10 +138,7 @@ class ByteCount:
         self.add(Direction.DOWN, Layer.TCP, stream, counts[1])
 
     def add_link(self, devices: _Stream, traffic: Traffic | None) -> None:
-        """Add the traffic of the network interface that these devices share.
-
-        None: it is unknown, so that the whole run has no link layer.
-        """
+        """Count a network interface's traffic. None removes the link layer from the whole run."""
         if traffic is None:
             self._incomplete.add(Layer.LINK)
             return
@@ -175,7 +161,7 @@ class ByteCount:
         }
 
     def restore(self, table: Mapping[str, Any]) -> None:
-        """Replace all counts by those of a table from `to_table`."""
+        """Replace all counts with the output of `to_table`."""
         self._by_device = np.array(table["by_device"], np.int64)
         self._by_stream = {
             tuple(stream): np.array(counts, np.int64) for stream, counts in table["by_stream"]
@@ -188,7 +174,6 @@ class ByteCount:
         self._framing = [[row.get(name, 0) for name in _FRAMING] for row in table["framing"]]
 
     def total(self, direction: Direction, layer: Layer) -> int:
-        """The total bytes of a direction and layer."""
         return int(self._totals()[direction, layer])
 
     def totals(self) -> Bytes:
@@ -196,7 +181,7 @@ class ByteCount:
         return _by_name(self._complete_layers(), self._totals().tolist())
 
     def by_device(self) -> DeviceBytes:
-        """Lists with the bytes of each device, for layers where no devices share a connection."""
+        """The bytes of each device, for the layers at which no devices share a connection."""
         layers = [
             layer
             for layer in self._complete_layers()
@@ -235,10 +220,10 @@ class ByteCount:
         ]
 
     def _applies_to(self, stream: _Stream, layer: Layer) -> bool:
-        """Whether the devices of a stream or network interface can share bytes of this layer."""
+        """Return True if the devices of a stream or interface can share bytes at this layer."""
         if layer in self._measured:
             return layer in self._complete_layers() and stream in self._measured[layer]
-        # Devices that share an interface but no stream share no messages.
+        # Devices that share an interface but no stream do not share messages.
         measured = self._measured
         return stream not in measured[Layer.LINK] or stream in measured[Layer.TCP]
 
@@ -251,8 +236,8 @@ class ByteCount:
 def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:
     """The bytes that transport adds to messages, by direction and cause.
 
-    `rest` contains the headers of calls, HTTP/2 acknowledgements, settings and pings,
-    retransmissions, and TLS if it is used. Empty without tcp counts.
+    `rest` covers call headers, HTTP/2 acknowledgments, settings, pings, retransmissions and TLS.
+    The result is empty if TCP bytes were not counted.
     """
     result: dict[str, dict[str, Any]] = {}
     for direction, layers in counts.items():
@@ -276,7 +261,7 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
 def alike_streams(
     streams: Sequence[_Stream], sizes: Sequence[Hashable]
 ) -> Sequence[Sequence[_Stream]]:
-    """Group streams whose devices have the same `sizes`, given by id, for `add_message`."""
+    """Group streams with equal message sizes for `add_message`; `sizes` is indexed by device."""
     if len(set(sizes)) == len(set(map(len, streams))) == 1:  # as in most rounds
         return [streams]
     groups = defaultdict[Hashable, list[_Stream]](list)
@@ -286,7 +271,7 @@ def alike_streams(
 
 
 def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[str, T]]:
-    """The values of some layers, given by direction and layer, by their names in result files."""
+    """Convert `values[direction][layer]` to the nested dictionary that result files use."""
     up, down = values
     return {
         "up": {_NAMES[layer]: up[layer] for layer in layers},

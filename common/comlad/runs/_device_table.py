@@ -1,4 +1,4 @@
-"""The table of a run's devices as text, for the server's log, `comlad watch` and the report."""
+"""The per-device status table, as text for the server's log, `comlad watch` and the report."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal
@@ -9,7 +9,7 @@ from comlad.runs._totals import REPLY_KINDS
 
 BYTE_UNITS = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
-# Groups of columns. "bytes" has the outermost layer of each direction, "layers" all of them.
+# Column groups. "bytes" shows the outermost layer of each direction; "layers" shows all layers.
 Group = Literal["state", "replies", "bytes", "layers", "claimed", "measured", "reason"]
 
 _CLAIM_FORMATS = {"samples": ",", "held_out": ",", "round": "", "loss": ".4g", "accuracy": ".1%"}
@@ -23,15 +23,15 @@ def device_table(
     width: int | None = None,
     marked: Collection[int] = (),
 ) -> list[str]:
-    """The lines of the table: two of headings, one for each device, and up to three of sums.
+    """Format the table: two header lines, one line per device, and up to three lines of totals.
 
     Args:
-        status: The run's.
-        groups: The columns; empty ones are left out, and "reason" is always the last.
-        limit: The number of devices with a row. Of more, those are shown that are offline or late,
-            then those with most faults, then those that sent most.
-        width: Groups that would make lines longer are left out, and reasons are cut; None: any.
-        marked: The ids of devices that get an asterisk.
+        status: The status of the run.
+        groups: The column groups. Empty columns are omitted, and "reason" always comes last.
+        limit: The maximum number of device rows. Excluded, offline and late devices take
+            priority, then those with the most faults, then those that sent the most bytes.
+        width: The maximum line length. Groups that do not fit are omitted; reasons are truncated.
+        marked: The ids of the devices to mark with an asterisk.
     """
     ranked = sorted(status.devices, key=_rank)
     rows = {f"{'* ' * (row.device in marked)}{row.device}": row for row in sorted(ranked[:limit])}
@@ -50,19 +50,23 @@ def device_table(
 
 def _rank(device: DeviceStatus) -> tuple[bool, int, int]:
     faults = device.missing + device.rejected + device.stray
-    return _state(device) not in ("out", "offline", "late"), -faults, -device.bytes["up"]["message"]
+    return (
+        _state(device) not in ("excluded", "offline", "late"),
+        -faults,
+        -device.bytes["up"]["message"],
+    )
 
 
 def _state(device: DeviceStatus) -> str:
     if device.caught:
-        return "out"
+        return "excluded"
     return "late" if device.late else {True: "online", False: "offline", None: ""}[device.connected]
 
 
 def _sum_rows(
     status: RunStatus, hidden: Sequence[DeviceStatus]
 ) -> Iterator[tuple[str, DeviceStatus]]:
-    """The devices without a row, the bytes that devices of a process share, and the whole run."""
+    """Yield the totals of the hidden devices, of the shared bytes, and of the whole run."""
     if hidden:
         yield f"{len(hidden)} more", _sum(hidden)
     own = _sum(status.devices)
@@ -76,7 +80,7 @@ def _sum_rows(
 
 
 def _sum(devices: Sequence[DeviceStatus]) -> DeviceStatus:
-    """The replies and bytes of several devices, with the id −1."""
+    """The summed replies and bytes of several devices, as a row with the id −1."""
     accepted, missing, rejected, stray = (
         sum(getattr(device, kind) for device in devices) for kind in REPLY_KINDS
     )
@@ -88,7 +92,7 @@ def _sum(devices: Sequence[DeviceStatus]) -> DeviceStatus:
 
 
 def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
-    """Two headings and the cells of each column of a group."""
+    """Yield each column of a group: two header cells, then one cell per row."""
     match group:
         case "state":
             yield ["", "", *map(_state, rows)]
@@ -111,7 +115,7 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
 def _byte_columns(
     rows: Sequence[DeviceStatus], way: str, layers: Sequence[str]
 ) -> Iterator[list[str]]:
-    """Bytes of a direction, in the smallest unit in which a device has at most four digits."""
+    """Yield the byte columns of a direction, in the smallest unit that needs at most 4 digits."""
     largest = max(max(row.bytes[way].values()) for row in rows if row.device >= 0)
     unit = next((unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size), "TB")
     size, form = BYTE_UNITS[unit], ".0f" if unit == "B" else ".1f"
@@ -126,7 +130,7 @@ def _cell(number: float | None, form: str = "") -> str:
 
 
 def _join(lines: list[str], columns: Iterable[list[str]], gap: int = 2) -> list[str]:
-    """Append the columns that are not empty, aligned to the right."""
+    """Append the non-empty columns, right-aligned."""
     for column in columns:
         if any(column[2:]):
             width = gap + max(map(len, column))

@@ -24,7 +24,7 @@ class Evaluation:
             (default: 1; 10 for neural networks).
         samples: The maximum number of training samples, and of held-out samples, to evaluate on,
             or "all". They are drawn once from the seed (default: "all"; 5000 for neural networks).
-        gradients: Whether to also measure `gradient_norm`, and `estimate_error` if the server
+        gradients: Also measure `gradient_norm`, and `estimate_error` if the server
             keeps gradient estimates.
         distances: The number of rounds between measurements of each update's latency and distance
             from the aggregate. The last round is always measured (default: `every` if set,

@@ -1,4 +1,4 @@
-"""The record of a round's audits: who was drawn, what was found, and digests of what was sent."""
+"""The record of a round's audits: the sampled devices, the failures, and message digests."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,12 +9,12 @@ class Finding(NamedTuple):
     """A failed audit.
 
     Args:
-        device: The id of the device.
-        round: That of the audited reply.
-        kind: "wrong": the reply is not the honest one. "unanswered": the device did not send its
-            estimator state. "key": it has the same key as a device that is out.
-        reason: The same for people to read.
-        out: Whether the device is out of the run because of it.
+        device: The audited device.
+        round: The round of the audited reply.
+        kind: "wrong" if the reply differs from the recomputed one, "unanswered" if the device did
+            not send its estimator state, "key" if it shares its key with an excluded device.
+        reason: A human-readable explanation.
+        out: True if the device is excluded from the run as a result.
     """
 
     device: int
@@ -42,11 +42,11 @@ class AuditRecord:
     """The audits of a round.
 
     Args:
-        audited: The ids of the devices whose replies were computed again.
-        findings: The failed audits; after a restart also those of rounds that are run again.
-        state_bytes: The size of the estimator states that devices sent for them.
-        model_sha256: Of x_t as it was sent.
-        replies_sha256: By device id, of the bytes of its reply; empty if it sent none.
+        audited: The ids of the devices whose replies were recomputed.
+        findings: The failed audits. After a restart, this includes failures from repeated rounds.
+        state_bytes: The size of the estimator states that devices sent for the audits.
+        model_sha256: The digest of x_t as it was sent.
+        replies_sha256: The digest of each device's reply; empty for a device that sent none.
     """
 
     audited: tuple[int, ...]
@@ -56,7 +56,7 @@ class AuditRecord:
     replies_sha256: tuple[str, ...]
 
     def to_json(self) -> dict[str, Any]:
-        """The keys of a line of rounds.jsonl."""
+        """The audit keys of a line in rounds.jsonl."""
         line: dict[str, Any] = {"audited": list(self.audited)}
         if self.findings:
             line["caught"] = [finding._asdict() for finding in self.findings]
@@ -67,7 +67,7 @@ class AuditRecord:
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord":
-        """The record in a line of an audited run."""
+        """Read the record from a line in the rounds.jsonl of an audited run."""
         return cls(
             tuple(line["audited"]),
             tuple([Finding(**finding) for finding in line.get("caught", ())]),

@@ -9,10 +9,10 @@ from numpy.typing import NDArray
 
 from comlad.estimators import StateVectors
 
-# By name; None for a number that is not finite, which JSON cannot represent.
+# Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
 Metrics = Mapping[str, float | None]
 
-# The metrics with a key of their own in result files.
+# The metrics that are top-level keys in result files.
 _TOP_LEVEL = ("loss", "accuracy")
 
 
@@ -34,14 +34,14 @@ def finite(number: float) -> float | None:
 
 
 def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
-    """The keys `loss` and `accuracy`, and `metrics` for all others; only those that there are."""
+    """Put `loss` and `accuracy` at the top level, and any other metrics under `metrics`."""
     result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL if name in metrics}
     others = {name: value for name, value in metrics.items() if name not in _TOP_LEVEL}
     return result | {"metrics": others} if others else result
 
 
 def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
-    """The metrics in a JSON object that has the keys of `metrics_to_json` among others."""
+    """The inverse of `metrics_to_json`; unrelated keys are ignored."""
     return {name: table[name] for name in _TOP_LEVEL if name in table} | dict(
         table.get("metrics", {})
     )

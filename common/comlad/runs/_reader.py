@@ -1,4 +1,4 @@
-"""Read the directory of a run, which may be in progress: see docs/results.md."""
+"""Read the directory of a finished or running experiment; see docs/results.md."""
 
 import json
 from collections.abc import Iterator
@@ -14,33 +14,29 @@ from comlad.runs._totals import Totals
 
 
 class RunReader:
-    """Reads a run, each time only the rounds that are new. Its attributes are those after `read`.
-
-    Args:
-        directory: The run's.
-    """
+    """Reads a run directory incrementally. Each call of `read` updates the attributes."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
-        self.summary: dict[str, Any] | None = None  # of summary.json, if the run has ended
+        self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it exists
         self.totals = Totals(0)
         self._position, self._last_line = 0, b""
         self._is_written = False
 
     def read(self) -> Iterator[RoundRecord]:
-        """Yield the new rounds whose lines are complete, each after adding it to `totals`.
+        """Add each new, completely written round to `totals`, and yield it.
 
-        Starts again with round 0 if the run was resumed or replaced since the last call. The
-        records of a run that has ended have no `device_bytes`: these are most of a line, and the
-        summary has their sums.
+        Reading restarts at round 0 if the run was resumed or replaced since the last call. For a
+        run that has ended, the records omit `device_bytes`, which are slow to parse; the summary
+        has their totals.
 
         Raises:
-            ConfigError: The files are missing, or not written by a run of this version.
+            ConfigError: The files are missing, or were not written by this version of comlad.
         """
         file = self.directory / "rounds.jsonl"
         with reading(file), file.open("rb") as lines:
-            # In this order: a run writes its last round, then its summary, then unlocks the file.
+            # The order matters: a run writes its last round, then its summary, and then unlocks.
             self._is_written = _is_locked(file)
             earlier, self.summary = self.summary, read_summary(self.directory)
             self.experiment = read_toml(self.directory / "experiment.toml")
@@ -61,18 +57,18 @@ class RunReader:
                 self.totals.device_bytes, rounds = self.summary["devices"], self.summary["rounds"]
             # A stopped run may have been unable to write its last line.
             if (found := self.totals.rounds) < rounds and "stopped" not in self.summary:
-                raise ConfigError(
-                    f"{file} has {found} rounds: must have the {rounds} of summary.json"
-                )
+                message = f"{file} has only {found} of the {rounds} rounds in summary.json"
+                raise ConfigError(message, code="mismatch")
 
     def ended(self) -> dict[str, Any]:
         """The contents of summary.json; raises ConfigError if the run has not ended."""
         if self.summary is None:
-            raise ConfigError(f"{self.directory}: has no summary.json yet; the run must have ended")
+            message = f"{self.directory} has no summary.json yet; wait until the run has ended"
+            raise ConfigError(message, code="missing")
         return self.summary
 
     def status(self) -> RunStatus:
-        """The status, as far as files tell it."""
+        """The status of the run, without the fields that only a live server knows."""
         if self.summary is None:
             state, reason = RunState.TRAINING, "" if self._is_written else "the run was killed"
         else:
@@ -85,11 +81,7 @@ class RunReader:
 
 
 def read_summary(directory: Path) -> dict[str, Any] | None:
-    """The contents of a run's summary.json; None while it has not ended.
-
-    Raises:
-        ConfigError: The file cannot be read.
-    """
+    """The contents of a run's summary.json; None if the run has not ended."""
     with reading(file := directory / "summary.json"):
         try:
             return dict(json.loads(file.read_text("utf-8")))
@@ -99,7 +91,7 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
 
 @contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Raise ConfigError if the block cannot read a run's file, or finds other contents in it."""
+    """Turn errors from reading or interpreting a result file into ConfigError."""
     try:
         yield
     except ConfigError:
@@ -107,8 +99,9 @@ def reading(path: Path) -> Iterator[None]:
     except (OSError, UnicodeDecodeError) as error:
         raise unreadable(path, error) from error
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        reason = f"no key {error}" if isinstance(error, KeyError) else error
-        raise ConfigError(f"{path}: not written by a run ({reason})") from error
+        reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
+        message = f"{path} is not a valid comlad result file ({reason})"
+        raise ConfigError(message, code="unreadable") from error
 
 
 def _without_device_bytes(line: bytes) -> bytes:
@@ -118,11 +111,11 @@ def _without_device_bytes(line: bytes) -> bytes:
 
 
 def _is_locked(file: Path) -> bool:
-    """Check for the lock of a run that writes the file; on systems without /proc, True."""
+    """Return True if a running process has locked the file, or if /proc is unavailable."""
     inode = file.stat().st_ino
     try:
         locks = Path("/proc/locks").read_text("ascii").splitlines()
     except OSError:
         return True
-    # Such as "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234567 0 EOF".
+    # Example: "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234567 0 EOF".
     return any(lock.split()[-3].endswith(f":{inode}") for lock in locks)

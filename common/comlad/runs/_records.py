@@ -11,20 +11,16 @@ from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._findings import AuditRecord
 from comlad.runs._metrics import Metrics, finite, metrics_from_json, metrics_to_json
 
-# By name, a number for each device, or None if its reply was not accepted. "distance": how far its
-# vector lay from the aggregate, ‖v_i − g_t‖; None also on overflow. "seconds": from the broadcast
-# until the reply was received. A name is absent if nothing was measured.
+# For each measurement, one number per device; None if the reply was not accepted or the number is
+# not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is
+# the time from the broadcast to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
 
 
 class ClaimedMetrics(NamedTuple):
-    """Metrics that a device claims to have measured on samples that it holds out of its own.
+    """Unverified metrics of x_t, with t = `round`, that a device measured on held-out local data.
 
-    Args:
-        device: The id of the device.
-        round: t, if they are those of x_t.
-        loss: None if it is not finite.
-        accuracy: None if the labels are numbers.
+    `loss` is None if it is not finite, and `accuracy` is None for regression.
     """
 
     device: int
@@ -33,7 +29,7 @@ class ClaimedMetrics(NamedTuple):
     accuracy: float | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """A JSON object; the accuracy only if there is one."""
+        """A JSON object, without `accuracy` if that is None."""
         claimed = self._asdict()
         if self.accuracy is None:
             del claimed["accuracy"]
@@ -42,20 +38,18 @@ class ClaimedMetrics(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Participation:
-    """The devices whose reply was not accepted in a round, or whose state was lost.
+    """The devices that participated in a round, and the outcome for each.
 
     Args:
-        missing: Ids of devices that had not replied when the round closed.
-        rejected: By device id, why its reply was rejected.
-        recovered: Ids of devices that had lost their estimator state and got it from the server.
-        samples: By device id, the claimed number of samples that the device trains on; vectors may
-            be weighted by it.
-        held_out: By device id, the claimed number of its own samples that the device held out of
-            training.
-        participants: Ids of the devices that took part; None: all.
-        excluded: Ids of devices that are out of the run, after an audit or since their key was
-            revoked. Those that took part are `rejected`.
-        audit: The audits of the round's replies; None in a run without [audit].
+        missing: The devices that had not replied when the round closed.
+        rejected: The reason for each rejected reply, by device id.
+        recovered: The devices that had lost their estimator state and fetched it from the server.
+        samples: The number of training samples that each device claims; used for weighting.
+        held_out: The number of held-out local samples that each device claims.
+        participants: The devices that were asked to reply; None means all.
+        excluded: The devices that are excluded from the run after a failed audit or a revoked
+            certificate. If they participated, they also appear in `rejected`.
+        audit: The audits of the round's replies; None if audits are off.
     """
 
     missing: frozenset[int] = frozenset()
@@ -68,7 +62,7 @@ class Participation:
     audit: AuditRecord | None = None
 
     def accepted(self, count: int) -> set[int]:
-        """The ids of the devices, of `count`, whose reply was accepted."""
+        """The devices whose reply was accepted, in a run with `count` devices."""
         asked = range(count) if self.participants is None else self.participants
         return set(asked).difference(self.missing, self.rejected)
 
@@ -78,26 +72,25 @@ class RoundRecord:
     """The record of a round: its result, participation and bytes.
 
     Args:
-        round: t.
+        round: The round number t.
         update_norm: ‖x_{t+1} − x_t‖; None if it is not finite.
-        participation: The devices whose reply was missing or rejected.
+        participation: The participants, and the replies that were missing or rejected.
         bytes: The total bytes of the round.
-        device_bytes: The bytes of each device, for layers where no devices share a connection.
-        metrics: The metrics of x_{t+1} by name, such as "loss" and "accuracy", or None for one that
-            is not finite; empty if the model was not evaluated after this round.
-        stream_bytes: The bytes that devices of one stream share.
-        framing: The number of messages, frames and packets by direction; empty without tcp bytes.
-        replies: Measurements of each device's reply; empty if they were not measured.
-        skipped: Why the model did not change; None if it did.
-        decode_failed: Whether the gradient code could not be decoded.
-        suspects: Ids of devices that the gradient code found to be Byzantine.
-        stray: Device id and reason of each message that was no first reply to this round.
-        seconds: The duration, from the broadcast to the new model.
-        phases: A server's seconds of waiting for "replies", to "close" the round, and to "record"
-            it, which includes the evaluation; empty in process.
-        claimed: Metrics that devices claimed since the record before.
-        unlike: By device id, the claimed build of devices that joined since then, and compute other
-            last bits than the server.
+        device_bytes: The bytes of each device, for layers at which no devices share a connection.
+        metrics: The metrics of x_{t+1}; empty if the model was not evaluated after this round.
+        stream_bytes: The bytes that the devices of a stream share.
+        framing: The number of messages, frames and packets by direction; empty without TCP counts.
+        replies: Measurements of each device's reply.
+        skipped: The reason why the model was not updated; None if it was.
+        decode_failed: True if the gradient code could not be decoded.
+        suspects: The devices that the gradient code identified as Byzantine.
+        stray: The device and reason for each message other than a first reply to this round.
+        seconds: The time from the broadcast to the new model.
+        phases: The seconds that the server spent waiting ("replies"), aggregating ("close"), and
+            evaluating and recording ("record"); empty for in-process runs.
+        claimed: The metrics that devices reported since the previous record.
+        unlike: The reported build of each newly joined device whose floating-point results differ
+            from the server's.
     """
 
     round: int
@@ -119,7 +112,7 @@ class RoundRecord:
     unlike: Mapping[int, str] = field(default_factory=dict)
 
     def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
-        """The id of the device, of `count`, for each accepted, missing, rejected or stray reply."""
+        """The device ids of the accepted, missing, rejected and stray replies."""
         return {
             "accepted": self.participation.accepted(count),
             "missing": self.participation.missing,
@@ -128,11 +121,11 @@ class RoundRecord:
         }
 
     def progress(self) -> dict[str, Any]:
-        """The number and metrics of the round, to show the progress of a run."""
+        """The round number and metrics, for progress output."""
         return {"round": self.round, **metrics_to_json(self.metrics)}
 
     def to_json(self) -> dict[str, Any]:
-        """The line of rounds.jsonl; empty optional keys are left out."""
+        """The line of rounds.jsonl; empty optional keys are omitted."""
         rejected = self.participation.rejected
         line = {**self.progress(), "update_norm": self.update_norm}
         if self.skipped is not None:
@@ -178,14 +171,15 @@ class RoundRecord:
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
-        """The record from a line of rounds.jsonl.
+        """Read a record from a line of rounds.jsonl.
 
         Raises:
-            ConfigError: It has the format of an earlier version.
+            ConfigError: The line has the format of an earlier version.
             KeyError: A required key is missing.
         """
         if "refused" in line:
-            raise ConfigError("written by an earlier version of comlad: the run must be repeated")
+            message = "the file was written by an earlier version of comlad; repeat the run"
+            raise ConfigError(message, code="unreadable")
         claimed = line.get("claimed", {})
         return cls(
             round=line["round"],
@@ -226,10 +220,10 @@ def measure_replies(
     """The measurements of the accepted replies of a round.
 
     Args:
-        devices: N, the number of devices.
-        accepted: The ids of those with an accepted reply.
-        distances: By device id; empty if they were not measured.
-        stream_seconds: By the ids of a stream's devices; empty in process.
+        devices: The number of devices, N.
+        accepted: The devices whose reply was accepted.
+        distances: Each device's distance from the aggregate; empty if not measured.
+        stream_seconds: The reply time of each stream; empty for in-process runs.
     """
     seconds = {device: time for stream, time in stream_seconds.items() for device in stream}
     return {
@@ -244,10 +238,10 @@ def read_participation(
 ) -> tuple[Participation, ...]:
     """Read the participation of the first `rounds` rounds of a rounds.jsonl file.
 
-    Of an audited run all rounds are read, since a late catch adds some.
+    For an audited run, all rounds are read, because catching an attacker late adds rounds.
 
     Raises:
-        ConfigError: A line is not the record of such a round, or rounds are missing.
+        ConfigError: A line is invalid, or rounds are missing.
     """
     participation: list[Participation] = []
     for number, line in enumerate(lines):
@@ -257,41 +251,32 @@ def read_participation(
             record = RoundRecord.from_json(json.loads(line))
             _check(record, number, devices)
         except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
-            raise ConfigError(f"line {number + 1}: {_reason(error)}") from error
+            reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
+            message = f"line {number + 1} is not a valid rounds.jsonl record: {reason}"
+            raise ConfigError(message, code="unreadable") from error
         participation.append(record.participation)
-    if len(participation) < rounds:
-        hint = f"; --set rounds={len(participation)} repeats these" if participation else ""
-        raise ConfigError(
-            f"{len(participation)} rounds: must be all {rounds} of the experiment{hint}"
-        )
+    if (found := len(participation)) < rounds:
+        hint = f"; add --set rounds={found} to replay only those" if found else ""
+        message = f"has only {found} of the experiment's {rounds} rounds{hint}"
+        raise ConfigError(message, code="mismatch")
     return tuple(participation)
 
 
 def _check(record: RoundRecord, number: int, devices: int) -> None:
     if record.round != number:
-        raise ValueError(f"round {record.round!r}: must be {number}")
+        raise ValueError(f"expected round {number}, but found {record.round!r}")
     participation = record.participation
     samples, held_out = participation.samples, participation.held_out
-    ids = (
-        *participation.missing,
-        *participation.rejected,
-        *participation.recovered,
+    ids = (*participation.missing, *participation.rejected, *participation.recovered)
+    for device in (
+        *ids,
         *samples,
         *held_out,
-    )
-    for device in (*ids, *participation.excluded, *(participation.participants or ())):
+        *participation.excluded,
+        *(participation.participants or ()),
+    ):
         if not (type(device) is int and 0 <= device < devices):
-            raise ValueError(f"device {device!r}: must be one of 0 to {devices - 1}")
+            raise ValueError(f"device ids must be from 0 to {devices - 1}, but one is {device!r}")
     for count in (*samples.values(), *held_out.values()):
         if type(count) is not int or count < 1:
-            raise ValueError(f"{count!r} samples of a device: must be 1 or more")
-
-
-def _reason(error: Exception) -> str:
-    if isinstance(error, KeyError):
-        return f"no key {error}: must be a line of rounds.jsonl"
-    return (
-        f"{error}"
-        if type(error) in (ValueError, ConfigError)
-        else f"not a line of rounds.jsonl ({error})"
-    )
+            raise ValueError(f"a device's sample count must be at least 1, but is {count!r}")

@@ -1,4 +1,4 @@
-"""The status of a run. Its fields are the keys of the JSON that watchers and the page get."""
+"""The status of a run. Its fields are the JSON keys for `comlad watch` and the dashboard."""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -13,13 +13,13 @@ _MAX_TEXT = 200
 
 
 class RunState(StrEnum):
-    """The state of a run."""
+    """The lifecycle state of a run."""
 
     WAITING = "waiting"
     TRAINING = "training"
     FINISHED = "finished"
-    STOPPED = "stopped"  # before the last round, and can be resumed
-    FAILED = "failed"  # before the last round, and cannot be resumed
+    STOPPED = "stopped"  # ended early; can be resumed
+    FAILED = "failed"  # ended early; cannot be resumed
 
 
 class DeviceStatus(NamedTuple):
@@ -30,17 +30,17 @@ class DeviceStatus(NamedTuple):
     missing: int
     rejected: int
     stray: int
-    bytes: Bytes  # its own, without those that it shares with other devices
-    last_round: int | None = None  # in which its reply was accepted
-    reason: str = ""  # of its last rejected or stray reply
+    bytes: Bytes  # excluding the bytes shared with other devices
+    last_round: int | None = None  # the last round in which its reply was accepted
+    reason: str = ""  # the reason for its last rejected or stray reply
     claimed: Mapping[str, Any] = MappingProxyType({})  # as in summary.json
-    distance: float | None = None  # of its last measured reply from the aggregate
-    seconds: float | None = None  # from the broadcast until that reply
-    unlike: str = ""  # its build, if it has computed other last bits than the server
-    caught: str = ""  # when and why an audit has put it out of the run
-    connected: bool | None = None  # whether it has the dataset and takes part
-    late: bool = False  # whether it is connected and missed the last deadline
-    peer: str = ""  # the address of its last connection, as gRPC names it
+    distance: float | None = None  # between its last measured update and the aggregate
+    seconds: float | None = None  # the response time of that update
+    unlike: str = ""  # its build, if its floating-point results differ from the server's
+    caught: str = ""  # when and why an audit excluded it
+    connected: bool | None = None  # it has the dataset and is participating
+    late: bool = False  # it is connected but missed the last deadline
+    peer: str = ""  # the address of its last connection, as reported by gRPC
 
 
 class RunStatus(NamedTuple):
@@ -48,26 +48,26 @@ class RunStatus(NamedTuple):
 
     name: str
     state: RunState
-    reason: str  # why it ended early or does not continue at the moment; else empty
-    rounds: int  # T
+    reason: str  # why the run ended early or is currently stalled; otherwise empty
+    rounds: int  # the planned total, T
     closed_rounds: int
-    loss: float | None  # of the last evaluated model; None before, and if it is not finite
+    loss: float | None  # from the last evaluation; None if there was none, or if not finite
     accuracy: float | None
-    seconds: float  # of the closed rounds
+    seconds: float  # the total duration of the closed rounds
     phases: Mapping[str, float]  # as in `RoundRecord`
     bytes: Bytes
-    faults: Mapping[str, int]  # by kind: `FAULTS`, and a server's own kinds
+    faults: Mapping[str, int]  # counts for `FAULTS` and for server-specific kinds
     devices: tuple[DeviceStatus, ...]
-    audited: int  # replies that were computed again
-    rounds_per_second: float | None  # in about the last ten seconds
-    checkpoint_round: int | None  # from which the newest checkpoint continues
-    certificates: Mapping[str, float]  # when those in use expire, as Unix time, by holder
+    audited: int  # the number of recomputed replies
+    rounds_per_second: float | None  # averaged over about ten seconds
+    checkpoint_round: int | None  # the round at which the newest checkpoint resumes
+    certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
 
     @classmethod
     def of(
         cls, totals: Totals, name: str, rounds: int, state: RunState, reason: str
     ) -> "RunStatus":
-        """The status of a run with these totals; further rounds do not change it."""
+        """A snapshot of the status of a run with these totals."""
         out = {
             each["device"]: Finding(**each).description for each in totals.findings if each["out"]
         }
@@ -75,7 +75,7 @@ class RunStatus(NamedTuple):
             name=printable(name),
             state=state,
             reason=printable(reason),
-            rounds=max(rounds, totals.rounds),  # a late catch adds some
+            rounds=max(rounds, totals.rounds),  # audits can add rounds
             closed_rounds=totals.rounds,
             loss=totals.metrics.get("loss"),
             accuracy=totals.metrics.get("accuracy"),
@@ -101,7 +101,7 @@ class RunStatus(NamedTuple):
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "RunStatus":
-        """The status from `to_json`; other objects raise KeyError, TypeError or ValueError."""
+        """The inverse of `to_json`; invalid input raises KeyError, TypeError or ValueError."""
         devices = tuple(DeviceStatus(**device) for device in table["devices"])
         return cls(**table)._replace(state=RunState(table["state"]), devices=devices)
 
@@ -128,7 +128,7 @@ def _device_status(totals: Totals, device: int, caught: str) -> DeviceStatus:
 
 
 def printable(text: str) -> str:
-    """Text that may come from a peer, at most 200 characters and without control characters."""
+    """Sanitize untrusted text: truncate it to 200 characters and replace control characters."""
     if len(text) > _MAX_TEXT:
         text = f"{text[: _MAX_TEXT - 1]}…"
     return text if text.isprintable() else "".join(c if c.isprintable() else "�" for c in text)

@@ -1,4 +1,4 @@
-"""The sums over the rounds of a run. Every file, table and metric has its numbers from here."""
+"""Running totals of a run: the single source for all result files, tables and metrics."""
 
 import json
 import math
@@ -10,8 +10,8 @@ from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics
 from comlad.runs._records import RoundRecord
 
-# A device's first reply to a round is accepted or rejected; without one it is missing. A message
-# that is no first reply to the open round is stray.
+# A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
+# other message is stray.
 FAULTS = ("missing", "rejected", "stray")
 REPLY_KINDS = ("accepted", *FAULTS)
 
@@ -21,34 +21,31 @@ T = TypeVar("T")
 
 
 class Totals:
-    """The sums over the rounds of a run, and the latest values of what cannot be added.
+    """Sums over the rounds of a run, and the latest values of quantities that cannot be summed.
 
-    Lists are by device id. All attributes are JSON values, whose size does not grow with the
-    rounds. A layer of bytes is left out if it was not counted in some round with messages.
-
-    Args:
-        devices: N.
+    Lists are indexed by device id. All attributes are JSON values whose size does not grow with the
+    number of rounds. A byte layer is dropped if any round with traffic did not count it.
     """
 
     def __init__(self, devices: int) -> None:
         self.devices = devices
         self.rounds, self.seconds = 0, 0.0
         self.phases: dict[str, float] = {}
-        self.metrics: Metrics = {}  # of the last evaluation
-        self.evaluated = 0  # the number of rounds before it
+        self.metrics: Metrics = {}  # from the last evaluation
+        self.evaluated = 0  # the number of rounds at that evaluation
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
-        self.skipped, self.last_skipped = 0, ""  # rounds without a step, and the last reason
+        self.skipped, self.last_skipped = 0, ""  # the number of skipped rounds, and the last reason
         self.decode_failed = 0
         self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
         self.recovered = [0] * devices
         self.last_accepted: list[int | None] = [None] * devices  # the round
-        self.reasons = [""] * devices  # of the last rejected or stray reply
+        self.reasons = [""] * devices  # for the last rejected or stray reply
         self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
-        self.unlike: dict[str, str] = {}  # as `RoundRecord.unlike`, with the ids as text
-        self.excluded: list[int] = []  # the ids, in the last round
+        self.unlike: dict[str, str] = {}  # as `RoundRecord.unlike`, with string keys
+        self.excluded: list[int] = []  # as of the last round
         self.audited, self.state_bytes = 0, 0  # as in `AuditRecord`
         self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
-        # As `RoundRecord.replies`, of each device's last accepted reply that was measured.
+        # As `RoundRecord.replies`, for each device's last measured reply.
         self.measured: dict[str, list[float | None]] = {
             name: [None] * devices for name in ("distance", "seconds")
         }
@@ -56,7 +53,7 @@ class Totals:
         self.device_bytes: DeviceBytes = {
             way: {"payload": [0] * devices, "message": [0] * devices} for way in _DIRECTIONS
         }
-        self.streams: dict[str, dict[str, Any]] = {}  # as `RoundRecord.stream_bytes`, by devices
+        self.streams: dict[str, dict[str, Any]] = {}  # summed `RoundRecord.stream_bytes`
         self.framing: dict[str, dict[str, int]] = {way: {} for way in _DIRECTIONS}
 
     def add(self, record: RoundRecord) -> None:
@@ -86,11 +83,11 @@ class Totals:
         return {kind: sum(self.replies[kind]) for kind in FAULTS}
 
     def row(self, record: RoundRecord) -> dict[str, float]:
-        """Plain numbers by name after the round that was added last, for tables and curves.
+        """A flat dictionary of numbers for tables and plots, after `record` has been added.
 
-        `rounds` that are closed; the metrics, if the model was evaluated, and `update_norm`, NaN if
-        not finite; the replies of this round by kind; since the start, bytes as `up_payload_bytes`,
-        `down_message_bytes` and so on, and `seconds`.
+        It contains the number of closed `rounds`, the metrics and `update_norm` (NaN if not
+        finite), this round's reply counts, and cumulative `seconds` and bytes (`up_payload_bytes`,
+        `down_message_bytes`, and so on).
         """
         measured = {**record.metrics, "update_norm": record.update_norm}
         return {
@@ -111,7 +108,7 @@ class Totals:
 
     @classmethod
     def from_json(cls, text: str) -> "Totals":
-        """The totals that `to_json` wrote."""
+        """The inverse of `to_json`."""
         totals = cls(0)
         vars(totals).update(json.loads(text))
         return totals
@@ -143,7 +140,7 @@ class Totals:
             self.claimed[claimed.pop("device")].update(claimed)
 
     def _add_bytes(self, record: RoundRecord) -> None:
-        if not _has_messages(record.bytes):  # no device was connected, so that no counter was read
+        if not _has_messages(record.bytes):  # no device was connected, so no counter was read
             return
         if _has_messages(self.bytes):
             self.bytes = _add_layers(self.bytes, record.bytes, add)
@@ -167,7 +164,7 @@ def _add_layers(
     counts: Mapping[str, Mapping[str, T]],
     plus: Callable[[T, T], T],
 ) -> dict[str, dict[str, T]]:
-    """Add bytes by direction, of the layers that both have."""
+    """Add two sets of byte counts, keeping only the layers that both have."""
     return {
         way: {layer: plus(sums[way][layer], new[layer]) for layer in sums[way] if layer in new}
         for way, new in counts.items()

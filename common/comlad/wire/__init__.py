@@ -1,6 +1,6 @@
-"""Messages as bytes: encode them, and check and decode what a peer sent.
+"""The wire format: encode messages, and validate and decode incoming ones.
 
-Nothing from a peer is trusted before it was checked here.
+No data from a peer is trusted until this package has validated it.
 """
 
 from comlad.wire._arrays import (

@@ -1,4 +1,4 @@
-"""Ask a device for the estimator state to which it has committed, and encode its answer."""
+"""The messages with which an audit fetches the estimator state that a device committed to."""
 
 from collections.abc import Iterator, Sequence
 
@@ -9,23 +9,21 @@ from comlad.runs import ByteCount, Direction, MessagePart
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import encode_dataset
 from comlad.wire._control import parse_request
-from comlad.wire._pieces import field_head, total_size, windows
+from comlad.wire._pieces import starts_with_field, total_size, windows
 
-# Below the smallest limit that a server has for messages.
+# Below the smallest message limit that a server can have.
 STATE_CHUNK_BYTES = 2**15
 
-_TAG = field_head(pb.TrainRequest.STATE_CHUNK_FIELD_NUMBER, 0)[:1]
 _FRAMING = 64
 
 
 def encode_state_request(request: StateRequest) -> bytes:
-    """The serialised TrainResponse with a request."""
     message = pb.StateRequest(device_id=request.device, sha256=request.digest)
     return pb.TrainResponse(state_request=message).SerializeToString()
 
 
 def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
-    """The messages that answer a request; None: the device does not have the state."""
+    """Yield the response to a request; `state` is None if the device no longer has it."""
     pieces = encode_dataset(state or {}).pieces
     left = total_size(pieces)
     for data in windows(pieces, STATE_CHUNK_BYTES) if left else [b""]:
@@ -37,21 +35,21 @@ def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[
 
 
 def is_state_chunk(data: bytes) -> bool:
-    """Check that a TrainRequest begins with a StateChunk."""
-    return data[:1] == _TAG
+    """Return True if a serialized TrainRequest starts with a StateChunk."""
+    return starts_with_field(data, pb.TrainRequest.STATE_CHUNK_FIELD_NUMBER)
 
 
 def parse_state_chunk(data: bytes) -> pb.StateChunk:
-    """Parse such a message; raises MessageError if it is too large or malformed."""
+    """Parse a StateChunk; raises MessageError if it is too large or malformed."""
     request = parse_request(data, STATE_CHUNK_BYTES + _FRAMING)
     if not request.HasField("state_chunk"):
-        raise MessageError("a message that begins with a StateChunk: must be one")
+        raise MessageError("a StateChunk must be the only event in its message", key="event")
     return request.state_chunk
 
 
 def count_state_message(
     byte_count: ByteCount, direction: Direction, stream: Sequence[int], device: int, message: bytes
 ) -> None:
-    """Count a request or a chunk as bytes of a device's messages, without payload."""
+    """Count a StateRequest or StateChunk as message bytes of a device, but not as payload."""
     part = MessagePart(stream.index(device), 0, len(message))
     byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])

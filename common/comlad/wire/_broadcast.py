@@ -1,9 +1,8 @@
 """Broadcast a round: the Round message with the model, for each device process.
 
-A stream is the gRPC stream of one device process, given as the ids of its devices; the position of
-a device there is its slot. The fields that are the same for all streams are serialised once, those
-of a stream's own devices follow. Protobuf allows fields in any order, so that the bytes of both
-together are one Round. They are kept as a list of pieces, one of them a view of the model.
+A stream is identified by the ids of its devices, and a device's position there is its slot. The
+fields that all streams share are serialized once, and each stream's own fields are appended.
+Protobuf accepts fields in any order, so the concatenation is a valid Round.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,7 +28,7 @@ from comlad.wire._pieces import (
 _Stream = tuple[int, ...]
 
 _CHECKSUM_BYTES = 4
-# The field of the model, by its type.
+# The field number of the model, by dtype.
 MODEL_FIELDS = {
     "float16": pb.Round.MODEL_FLOAT16_FIELD_NUMBER,
     "float32": pb.Round.MODEL_FLOAT32_FIELD_NUMBER,
@@ -38,7 +37,7 @@ MODEL_FIELDS = {
 
 
 class _Encoded(NamedTuple):
-    """Bytes in pieces, the payload that devices share among them, and the devices' own parts."""
+    """Serialized pieces, the size of their shared payload, and the devices' own sections."""
 
     pieces: list[Buffer]
     payload: int
@@ -48,10 +47,10 @@ class _Encoded(NamedTuple):
 class Broadcast:
     """The messages of a round for each stream.
 
-    With [downlink] bits, a stream that has one of the latest models gets the updates since then.
+    With [downlink] bits, a stream that has a recent model receives only the updates since then.
 
     Args:
-        plan: The round's; its model must not change until all messages are made.
+        plan: The plan of the round.
         downlink: The [downlink] table.
         previous: The `as_base` of the previous broadcast. A stream that has received that plan gets
             only the changed coordinates of the model, if that is shorter.
@@ -63,12 +62,12 @@ class Broadcast:
         self.plan_id, sent = plan.plan_id, plan.sent
         self.model_id = plan.plan_id if sent is None else sent.id
         self.has_updates = sent is not None
-        self._bases: list[int | None] = []  # the models from which updates lead to this one
+        self._bases: list[int | None] = []  # the earlier models that updates can start from
         if sent is not None:
             self._bases = [*(update.base for update in sent.updates), sent.id]
         self._plan = plan
         self._full = _encode_shared(plan, downlink)
-        self._changes: dict[int | None, _Encoded] = {}  # by the model that they change
+        self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
         if previous is not None:
             change = _encode_shared(plan, downlink, previous)
             if total_size(change.pieces) < total_size(self._full.pieces):
@@ -80,13 +79,9 @@ class Broadcast:
     def messages(
         self, stream: _Stream, last_sent: int | None, byte_count: Callable[[], ByteCount]
     ) -> Iterator[tuple[bytes, bool]]:
-        """The message for a stream, or its chunks, each with whether it is the last one.
+        """Yield (message or chunk, is last) for a stream that has the model with id `last_sent`.
 
-        Args:
-            stream: The stream.
-            last_sent: The `model_id` of the model that its process has.
-            byte_count: Returns the byte count to which a message is added. It is called for each
-                chunk, since the next round may open before all are sent.
+        `byte_count` is called for each chunk, because the next round may open before all are sent.
         """
         shared = self._shared_for(last_sent)
         for pieces, payload, parts in self._encode(shared, stream):
@@ -94,13 +89,13 @@ class Broadcast:
             yield b"".join(pieces), bool(parts)
 
     def _shared_for(self, last_sent: int | None) -> _Encoded:
-        """The part for all devices that have this model."""
+        """The shared fields for streams that have this model."""
         if last_sent in self._bases and last_sent not in self._changes:
             self._changes[last_sent] = _encode_updates(self._plan, self._bases.index(last_sent))
         return self._changes.get(last_sent, self._full)
 
     def _encode(self, shared: _Encoded, stream: _Stream) -> Iterator[_Encoded]:
-        """The message for a stream, or its chunks, of which only the last one has `parts`."""
+        """Yield the message for a stream, or its chunks; only the last chunk has `parts`."""
         plan = self._plan
         fields = [*shared.pieces, _encode_own(plan, stream)]
         whole = as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
@@ -110,8 +105,8 @@ class Broadcast:
             MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
             for slot in plan.slots_for(stream) or range(len(stream))
         ]
-        # Bytes count as if framing were sent first and the devices' own parts last: a broadcast
-        # that is broken off then never counts more payload than was sent.
+        # Count the framing first and the devices' own sections last, so that an interrupted
+        # broadcast never counts more payload than was sent.
         payload_end = size - self._own_payload * len(parts)
         for number, pieces in enumerate(split_message(pb.TrainResponse, self.plan_id, whole, step)):
             start, end = number * step, (number + 1) * step
@@ -124,7 +119,7 @@ class Broadcast:
         models: Mapping[_Stream, int | None],
         byte_count: ByteCount,
     ) -> None:
-        """Count the bytes of `messages` for streams, whose processes have these models."""
+        """Count the bytes that `messages` would send; `models` has each stream's model id."""
         groups = [(self._full, streams)]
         if self._changes or self.has_updates:
             by_model: dict[int | None, list[_Stream]] = {}
@@ -139,13 +134,13 @@ class Broadcast:
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
-    """The part of a Round for all devices; with `base`, only the changes of that plan's model."""
+    """The shared fields of a Round. With `base`, the model is a change to that plan's model."""
     kind = downlink.dtype or f"float{8 * plan.model.itemsize}"
     model = np.ascontiguousarray(plan.model, np.dtype(kind).newbyteorder("<"))
     message, payload = _without_model(plan)
     if base is None:
-        # With the model first, its offset in a message of 16 KiB to 2 MiB is 8, so that a device
-        # can use it where it is.
+        # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then
+        # aligned, and a device can use it without a copy.
         field = as_field(MODEL_FIELDS[kind], [model.view(np.uint8).data])
         return _Encoded([*field, message.SerializeToString()], payload + model.nbytes)
     bits = np.dtype(f"u{plan.model.itemsize}")
@@ -157,7 +152,7 @@ def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None =
 
 
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
-    """The same part with the plan's updates from this one on, whose bytes are not copied."""
+    """The shared fields of a Round, with the updates from index `first` on as its model."""
     assert plan.sent is not None
     (message, payload), updates = _without_model(plan), plan.sent.updates[first:]
     base = updates[0].base if updates else plan.sent.id
@@ -174,7 +169,7 @@ def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
 
 
 def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
-    """The other fields for all devices, and their payload."""
+    """The shared fields other than the model, and the size of their payload."""
     message = pb.Round(
         round=plan.round,
         plan_id=plan.plan_id,
@@ -188,7 +183,7 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
 
 
 def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:
-    """The part of a Round for the devices of one stream."""
+    """The fields of a Round that are specific to one stream."""
     slots, message = plan.slots_for(devices), pb.Round()
     rows = list(devices) if slots is None else [devices[slot] for slot in slots]
     message.slots.extend(slots or ())
@@ -204,7 +199,7 @@ def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:
 
 
 def _own_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
-    """The payload of a device in `_encode_own`, and by id all its bytes; 0 if it takes no part."""
+    """The payload per device in `_encode_own`, and each device's total; 0 if it is not asked."""
     subsets = 0 if plan.subsets is None else plan.subsets.shape[1]
     payload = MASK_KEY_BYTES * bool(plan.mask_keys) + subsets * index_type(len(plan.tasks)).itemsize
     sizes = payload + varint_sizes(plan.tasks)

@@ -1,4 +1,4 @@
-"""Join the chunks of large messages: of rounds at a device, of replies at the server."""
+"""Reassemble large messages from chunks: rounds on a device, and replies on the server."""
 
 from collections import Counter
 from typing import NamedTuple
@@ -9,11 +9,11 @@ from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import split_field
+from comlad.wire._pieces import split_field, too_large
 
-# Limits the work that a malicious peer can cause with short chunks.
+# Limits the work that a malicious peer can cause with tiny chunks.
 MIN_CHUNK_BYTES = 2**14
-# A shorter one takes less time to copy than to find.
+# For smaller chunks, copying the data is faster than locating it.
 _VIEWED_BYTES = 2**17
 
 _Stream = tuple[int, ...]
@@ -32,7 +32,7 @@ Chunk = pb.Chunk | ChunkView
 
 
 def view_chunk(message: Buffer, field: int) -> ChunkView | None:
-    """The Chunk that is this field of a long message, and its only one; else None."""
+    """A view of the Chunk in `field`, if that is the only field of a large message."""
     if len(message) < _VIEWED_BYTES or message[0] >> 3 != field:
         return None
     try:
@@ -41,7 +41,7 @@ def view_chunk(message: Buffer, field: int) -> ChunkView | None:
         chunk = pb.Chunk.FromString(rest)
     except (ValueError, DecodeError):
         return None
-    if len(rest) > len(data):  # unknown fields, which must count towards a flood
+    if len(rest) > len(data):  # unknown fields, which must count toward the flood limit
         return None
     return ChunkView(chunk.plan_id, chunk.offset, data, chunk.last)
 
@@ -50,10 +50,10 @@ class Assembly:
     """An incomplete message; its memory grows as its chunks arrive.
 
     Args:
-        plan_id: The plan of its Round or Reply.
-        max_bytes: The largest valid message, for which addresses are reserved: by the experiment,
-            never by a claim of the peer.
-        aligned: The offset in the message of numbers of 8 bytes, to be aligned in memory.
+        plan_id: The plan that the message belongs to.
+        max_bytes: The address space to reserve. It follows from the experiment, never from a size
+            that the peer claims.
+        aligned: The offset of the 8-byte numbers in the message, which are aligned in memory.
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:
@@ -62,23 +62,23 @@ class Assembly:
         self._data, self._size = reserve(max_bytes + 8)[-aligned % 8 :], 0
 
     def add(self, chunk: Chunk) -> memoryview | None:
-        """Add the next chunk; returns the message after the last one.
+        """Add the next chunk, and return the message once it is complete.
 
         Raises:
-            MessageError: It is not the next chunk, too short or too long. The message is lost.
+            MessageError: The chunk is out of order, too small or too large. The message is lost.
         """
         data, is_last, offset = chunk.data, chunk.last, self._size
         if chunk.plan_id != self.plan_id:
-            raise MessageError(f"a chunk of plan {chunk.plan_id}: must be of {self.plan_id}")
+            message = f"expected a chunk of plan {self.plan_id}, but got plan {chunk.plan_id}"
+            raise MessageError(message, key="plan_id", code="unexpected")
         if chunk.offset != offset:
-            raise MessageError(f"a chunk at offset {chunk.offset}: must be at {offset}")
+            message = f"expected a chunk at offset {offset}, but got offset {chunk.offset}"
+            raise MessageError(message, key="offset", code="unexpected")
         if len(data) < (least := 1 if is_last else MIN_CHUNK_BYTES):
-            raise MessageError(f"a chunk of {len(data)} bytes: must be at least {least}")
+            message = f"a chunk must have at least {least} bytes, but has {len(data)}"
+            raise MessageError(message, key="data", code="wrong-size")
         if offset + len(data) > self._max_bytes:
-            raise MessageError(
-                f"chunks of {offset + len(data)} bytes: must be at most {self._max_bytes} in all",
-                Status.RESOURCE_EXHAUSTED,
-            )
+            raise too_large(offset + len(data), self._max_bytes)
         self._size += len(data)
         self._data[offset : self._size] = data
         release(self._data)
@@ -86,24 +86,16 @@ class Assembly:
 
 
 class Download:
-    """Receives the rounds that a device process is sent in chunks.
-
-    Args:
-        max_bytes: The largest valid message.
-        aligned: The offset in the message of numbers of 8 bytes, to be aligned in memory.
-    """
+    """Reassembles the rounds that a device process receives; see `Assembly` for the arguments."""
 
     def __init__(self, max_bytes: int, aligned: int = 0) -> None:
         self._max_bytes, self._aligned = max_bytes, aligned
         self._assembly: Assembly | None = None
 
     def add(self, chunk: Chunk) -> memoryview | None:
-        """Add the next chunk; returns the message after the last one.
+        """Add the next chunk, as `Assembly.add` does.
 
-        The first chunk of another message replaces an incomplete one, which the server broke off.
-
-        Raises:
-            MessageError: It is not the next chunk.
+        The first chunk of a new message replaces an incomplete one, which the server has abandoned.
         """
         if self._assembly is None or not chunk.offset:
             self._assembly = Assembly(chunk.plan_id, self._max_bytes, self._aligned)
@@ -114,17 +106,17 @@ class Download:
 
 
 class StrayError(MessageError):
-    """A message that is no reply to the open plan, so that the device can still reply to it."""
+    """A message that is not a reply to the open plan. The device can still send its reply."""
+
+
+def not_open(name: str, found: int, expected: int) -> StrayError:
+    """The error for a reply to a "round" or a "plan" that is not the open one."""
+    message = f"the reply is for {name} {found}, but {name} {expected} is open"
+    return StrayError(message, Status.FAILED_PRECONDITION, key=name, code="unexpected")
 
 
 class Uploads:
-    """Receives the replies to a plan that are sent in chunks.
-
-    Together they take no more memory than the replies of all devices.
-
-    Args:
-        plan_id: The plan.
-    """
+    """Reassembles the replies to one plan, using no more memory than one reply per device."""
 
     def __init__(self, plan_id: int) -> None:
         self.dropped_bytes: Counter[_Stream] = Counter()
@@ -133,31 +125,23 @@ class Uploads:
         self._failed: set[_Stream] = set()
 
     def add(self, stream: _Stream, chunk: Chunk, max_bytes: int) -> memoryview | None:
-        """Add a stream's next chunk; returns the message after the last one.
+        """Add a stream's next chunk, and return the message once it is complete.
 
-        The chunks after a rejected one are dropped without an error: a device that is late, or
-        made one mistake, has usually sent them already.
-
-        Args:
-            stream: The devices of the stream.
-            chunk: As received.
-            max_bytes: The largest valid message.
+        Chunks that follow a rejected one are dropped silently, because a straggler or a device
+        that made one mistake has usually sent them already.
 
         Raises:
-            StrayError: It begins a reply to another plan.
-            MessageError: It is not the next chunk; the reply is lost.
+            StrayError: The chunk starts a reply to a different plan.
+            MessageError: The chunk is out of order. The reply is lost.
         """
         is_stray = chunk.plan_id != self._plan_id
         if chunk.offset and (is_stray or stream in self._failed):
-            # Empty chunks count, too, or a flood of them would never end.
+            # Empty chunks also count; otherwise a flood of them would never end.
             size = chunk.ByteSize() if isinstance(chunk, pb.Chunk) else len(chunk.data)
             self.dropped_bytes[stream] += max(size, MIN_CHUNK_BYTES)
             return None
         if is_stray:
-            raise StrayError(
-                f"a reply to plan {chunk.plan_id}: plan {self._plan_id} is open",
-                Status.FAILED_PRECONDITION,
-            )
+            raise not_open("plan", chunk.plan_id, self._plan_id)
         assembly = self._assemblies.pop(stream, None) or Assembly(self._plan_id, max_bytes)
         self._failed.add(stream)
         message = assembly.add(chunk)
@@ -167,11 +151,11 @@ class Uploads:
         return message
 
     def fail(self, stream: _Stream) -> None:
-        """Drop the stream's incomplete reply, also the chunks that are still to come."""
+        """Drop the stream's incomplete reply, including the chunks that have yet to arrive."""
         self._assemblies.pop(stream, None)
         self._failed.add(stream)
 
     def forget(self, stream: _Stream) -> None:
-        """Drop the state of a stream that ended; its devices may reply again on another one."""
+        """Drop the state of a stream that ended; its devices may reply again on a new stream."""
         self._assemblies.pop(stream, None)
         self._failed.discard(stream)

@@ -1,38 +1,38 @@
-"""Parse the messages of a Train stream, and encode the short ones."""
+"""Parse the messages of a Train stream, and encode its control messages."""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from google.protobuf.message import DecodeError
 
 from comlad.config import Identity
 from comlad.datasets import Scales
 from comlad.engine import Arithmetic
-from comlad.errors import ConfigError, MessageError, Status
+from comlad.errors import ConfigError, ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._pieces import parse, require_size, too_large
 
 # See Join.protocol in training.proto.
 PROTOCOL = 1
-# Half a million device ids.
+# Enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
-# Larger numbers are not exact in float64, nor in most JSON parsers.
+# Larger integers are not exact in float64 or in most JSON parsers.
 _MAX_SAMPLES = 2**53
-# Sums of the squares of such numbers are finite.
+# Up to this magnitude, sums of squares stay finite.
 _MAX_SCALE = 1e100
 
 
 class ReadyClaims(NamedTuple):
-    """The claims of a Ready; numbers of samples are by slot, and empty if none are claimed.
+    """The unverified contents of a Ready message.
 
     Args:
-        samples: On which the devices train.
-        held_out: Which they hold out of their own, to report on.
-        scales: Of the open columns; None for a device that states none.
-        arithmetic: That of their process.
-        audited: Whether they compute their replies so that audits can repeat them.
-        model_id: That of their copy of the model, or 0; None if they take no updates of it.
-        adds_noise: Whether they clip and add noise, as [privacy] asks.
+        samples: The number of training samples of each slot; empty if not reported.
+        held_out: The number of held-out local samples of each slot; empty if not reported.
+        scales: The standardization statistics of each slot; None for a device that shares none.
+        arithmetic: The floating-point fingerprint of the process.
+        audited: True if the devices compute their replies reproducibly, as audits require.
+        model_id: The id of the model that the process has, or 0; None if it cannot apply updates.
+        adds_noise: True if the devices clip gradients and add noise, as [privacy] requires.
     """
 
     samples: tuple[int, ...] = ()
@@ -45,24 +45,15 @@ class ReadyClaims(NamedTuple):
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
-    """Parse a message of a device process; raises MessageError if it is too large or malformed."""
+    """Parse a device's message; raises MessageError if it is too large or malformed."""
     if len(data) > max_bytes:
-        raise MessageError(
-            f"a message of {len(data)} bytes: must be at most {max_bytes}",
-            Status.RESOURCE_EXHAUSTED,
-        )
-    try:
-        return pb.TrainRequest.FromString(data)  # type: ignore[arg-type]  # a view, too
-    except DecodeError as error:
-        raise MessageError("bytes that are not a TrainRequest") from error
+        raise too_large(len(data), max_bytes)
+    return parse(pb.TrainRequest, data)
 
 
 def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
-    """Parse a message of the server; raises MessageError if it is malformed."""
-    try:
-        return pb.TrainResponse.FromString(data)  # type: ignore[arg-type]  # a view, too
-    except DecodeError as error:
-        raise MessageError("bytes that are not a TrainResponse") from error
+    """Parse the server's message; raises MessageError if it is malformed."""
+    return parse(pb.TrainResponse, data)
 
 
 def parse_join(
@@ -70,48 +61,41 @@ def parse_join(
 ) -> tuple[int, ...]:
     """Check the first message of a stream and return the ids of its devices.
 
-    Args:
-        request: The message.
-        device_count: N.
-        identity: The identity in the certificate of the device process, if it has one.
+    `identity` comes from the certificate of the device process, if it has one.
 
     Raises:
-        MessageError: It is not a Join of this version of the protocol, or a device does not exist
-            or is not in the certificate.
+        MessageError: The message is not a Join of this protocol version, or a device does not
+            exist or is not covered by the certificate.
     """
     if request.WhichOneof("event") != "join":
-        raise MessageError("the first message of a stream: must be Join", Status.NOT_FOUND)
+        message = "the first message of a stream must be Join"
+        raise MessageError(message, Status.NOT_FOUND, key="event", code="unexpected")
     check_protocol(device=request.join.protocol, server=PROTOCOL)
     devices = tuple(request.join.device_ids)
     if identity is not None and not devices:
         last = identity.ranges[-1][-1]
-        if last < device_count:  # else the ranges could have more ids than fit into memory
+        if last < device_count:  # otherwise the list of ids might not fit in memory
             return tuple(device for ids in identity.ranges for device in ids)
         devices = (last,)
     if not devices or len(set(devices)) != len(devices):
-        raise MessageError(f"join of {len(devices)} devices: must be one or more, each once")
+        raise MessageError("Join must list at least one device, each only once", key="device_ids")
     for device in devices:
         if identity is not None and device not in identity:
-            raise MessageError(
-                f"join of device {device} with the certificate of {identity}: "
-                "must be of a device that the certificate names",
-                Status.PERMISSION_DENIED,
-            )
+            message = f"device {device} cannot join with the certificate of {identity}"
+            raise MessageError(message, Status.PERMISSION_DENIED, key="device_ids", code="mismatch")
     if max(devices) >= device_count:
-        raise MessageError(
-            f"join of device {max(devices)}: must be one of 0 to {device_count - 1}",
-            Status.NOT_FOUND,
-        )
+        message = f"device {max(devices)} does not exist; the ids are 0 to {device_count - 1}"
+        raise MessageError(message, Status.NOT_FOUND, key="device_ids", code="unknown-name")
     return devices
 
 
 def check_protocol(*, device: int, server: int) -> None:
-    """Raise MessageError unless both ends have the same version of the protocol."""
+    """Raise MessageError unless both ends have the same protocol version."""
     if device != server:
+        hint = f"update the {'device' if device < server else 'server'}"
+        message = f"the device uses protocol {device}, but the server uses {server}"
         raise MessageError(
-            f"the device has version {device} of the protocol and the server {server}: must be "
-            f"the same; update the {'device' if device < server else 'server'}",
-            Status.FAILED_PRECONDITION,
+            f"{message}; {hint}", Status.FAILED_PRECONDITION, key="protocol", code="mismatch"
         )
 
 
@@ -119,49 +103,53 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
     """Check the second message of a stream and return its claims.
 
     Args:
-        data: The message.
+        data: The serialized TrainRequest.
         devices: The number of devices on the stream.
-        needs_samples: Whether it must say how many the devices train on.
-        columns: The number of columns whose scales it may state.
+        needs_samples: True if the devices must report their numbers of training samples.
+        columns: The number of columns for which devices may share standardization statistics.
 
     Raises:
-        MessageError: It is not Ready, or a number is missing or out of range.
+        MessageError: The message is not Ready, or a number is missing or out of range.
     """
     request = parse_request(data, MAX_JOIN_BYTES)
     if request.WhichOneof("event") != "ready":
-        raise MessageError("the message after Join: must be Ready", Status.FAILED_PRECONDITION)
+        message = "the message after Join must be Ready"
+        raise MessageError(message, Status.FAILED_PRECONDITION, key="event", code="unexpected")
     ready = request.ready
-    if (size := len(ready.arithmetic_sha256)) not in (0, 32):
-        raise MessageError(f"{size} bytes as Ready.arithmetic_sha256: must be 32, or none")
-    arithmetic = Arithmetic(ready.arithmetic_sha256, ready.build)
-    counts = ReadyClaims(tuple(ready.samples), tuple(ready.held_out), (), arithmetic, ready.audited)
-    counts = counts._replace(adds_noise=ready.adds_noise)
-    if ready.HasField("model_id"):
-        counts = counts._replace(model_id=ready.model_id)
-    needs_samples = needs_samples or bool(counts.held_out)
-    for name, of_slots, is_needed in (
-        ("samples", counts.samples, needs_samples),
-        ("held_out", counts.held_out, False),
-    ):
-        if len(of_slots) != devices and (of_slots or is_needed):
-            reason = f"{len(of_slots)} numbers as Ready.{name}: must be {devices}, one for each"
-            raise MessageError(f"{reason} device")
-        for slot, count in enumerate(of_slots):
-            if not 1 <= count <= _MAX_SAMPLES:
-                raise MessageError(f"Ready.{name} = {count} in slot {slot}: must be 1 to 2^53")
-    if len(scales := request.ready.scales) not in (0, devices):
-        raise MessageError(f"{len(scales)} entries as Ready.scales: must be {devices}, or none")
-    return counts._replace(scales=tuple(_parse_scales(each, columns) for each in scales))
+    require_size("Ready.arithmetic_sha256", len(ready.arithmetic_sha256), 0, 32)
+    require_size("Ready.scales", len(ready.scales), 0, devices, unit="entries")
+    return ReadyClaims(
+        _parse_counts("samples", ready.samples, devices, needs_samples or bool(ready.held_out)),
+        _parse_counts("held_out", ready.held_out, devices, is_required=False),
+        tuple(_parse_scales(each, columns) for each in ready.scales),
+        Arithmetic(ready.arithmetic_sha256, ready.build),
+        ready.audited,
+        ready.model_id if ready.HasField("model_id") else None,
+        ready.adds_noise,
+    )
+
+
+def _parse_counts(
+    name: str, counts: Sequence[int], slots: int, is_required: bool
+) -> tuple[int, ...]:
+    key = f"Ready.{name}"
+    if counts or is_required:
+        require_size(key, len(counts), slots, unit="entries")
+    for count in counts:
+        if not 1 <= count <= _MAX_SAMPLES:
+            raise MessageError(f"{key} must be from 1 to 2^53, but contains {count}", key=key)
+    return tuple(counts)
 
 
 def _parse_scales(data: bytes, columns: int) -> Scales | None:
     if not data:
         return None
-    if len(data) != 16 * columns:
-        raise MessageError(f"{len(data)} bytes in Ready.scales: must be {16 * columns}, or none")
+    require_size("Ready.scales", len(data), 16 * columns, unit="bytes per device")
     numbers = np.frombuffer(data, "<f8").reshape(2, columns)
     if not (np.abs(numbers) <= _MAX_SCALE).all() or numbers[1].min() < 0:
-        raise MessageError(f"Ready.scales: must be up to {_MAX_SCALE:g}, and no deviation below 0")
+        message = "Ready.scales has a negative standard deviation or a magnitude above 1e100"
+        code: ErrorCode = "invalid-value" if np.isfinite(numbers).all() else "not-finite"
+        raise MessageError(message, key="Ready.scales", code=code)
     return Scales(*numbers)
 
 
@@ -185,8 +173,9 @@ def encode_ready(  # noqa: PLR0917  # the fields of `ReadyClaims`
     ready.scales.extend(np.array(each or (), "<f8").tobytes() for each in scales)
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
         raise ConfigError(
-            f"the scales of these devices have {ready.ByteSize():,} bytes: must be below "
-            f'{MAX_JOIN_BYTES:,}; have fewer devices in a process, or standardize = "test"'
+            f"the standardization statistics take {ready.ByteSize():,} bytes, but the limit is "
+            f'{MAX_JOIN_BYTES:,}; run fewer devices per process, or set standardize = "test"',
+            key="problem.standardize",
         )
     return pb.TrainRequest(ready=ready).SerializeToString()
 

@@ -1,7 +1,7 @@
 """Receive the replies of device processes: parse their messages, and count the bytes.
 
-The bytes of each device's vector go on to `Replies.accept_all`. A message that
-is not accepted gets a Rejection with the reason; none can raise an exception here.
+Each device's update is passed on to `Replies`. A message that is not accepted is answered with a
+Rejection; no message can raise an exception here.
 """
 
 import logging
@@ -14,30 +14,24 @@ from comlad.engine import Replies
 from comlad.errors import MessageError, Status, describe_exception
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import Chunk, StrayError, Uploads, view_chunk
+from comlad.wire._chunks import Chunk, StrayError, Uploads, not_open, view_chunk
 from comlad.wire._control import encode_rejection, parse_request
 from comlad.wire._pieces import split_message, total_size
 from comlad.wire._uplink import encode_reply, part_size, plan_bound, view_reply
 
 logger = logging.getLogger(__name__)
 
-# The gRPC stream of a device process, given as the ids of its devices. The position of a device
-# there is its slot.
+# A stream is identified by the ids of its devices, and a device's position there is its slot.
 _Stream = tuple[int, ...]
 # A Reply, and the slot, values and indices of each part.
 _Parsed = tuple[pb.Reply, list[tuple[int, Buffer, bytes]]]
 
-# From so many bytes for each device, to find its values takes less time than to copy them.
+# From this many bytes per device, locating the values is faster than copying them.
 _LONG_BYTES = 2**17
 
 
 class Inbox:
-    """Receives the messages of one round.
-
-    Args:
-        replies: Accepts or rejects the vectors.
-        byte_count: Counts the messages received, and the Rejections.
-    """
+    """Receives the messages of one round, and counts their bytes and those of the Rejections."""
 
     def __init__(self, replies: Replies, byte_count: ByteCount) -> None:
         self.replies = replies
@@ -47,7 +41,7 @@ class Inbox:
         self._uploads = Uploads(self._plan.plan_id)
 
     def receive(self, stream: _Stream, data: bytes) -> list[bytes]:
-        """Receive a message of a stream; returns the serialised Rejections to send back."""
+        """Receive a message from a stream, and return the serialized Rejections to send back."""
         sizes: list[MessagePart] = []
         try:
             if (parsed := self._parse(stream, data)) is None:
@@ -56,21 +50,22 @@ class Inbox:
             sizes = [
                 part_size(slot, len(values), len(indices))
                 for slot, values, indices in parts
-                if slot < len(stream)  # others belong to no device, and are stray
+                if slot < len(stream)  # any other slot is stray
             ]
             self._check_plan(reply)
         except Exception as error:
             return [self._reject(stream, None, error)]
         finally:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
-        del reply, parsed  # of a large model, copies in `parts` and these would take much memory
+        del reply, parsed  # free the parsed copy of a large update
         own = [part for part in parts if part[0] < len(stream)]
         failed = self.replies.accept_all([(stream[slot], v, i) for slot, v, i in own])
         rejections = [self._reject(stream, own[i][0], error) for i, error in failed.items()]
         for slot, _, _ in parts:
             if slot >= len(stream):
                 reason = f"there is no slot {slot}: the stream has {len(stream)} devices"
-                rejections.append(self._reject(stream, slot, StrayError(reason, Status.NOT_FOUND)))
+                stray = StrayError(reason, Status.NOT_FOUND, key="slot")
+                rejections.append(self._reject(stream, slot, stray))
         return rejections
 
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
@@ -79,10 +74,9 @@ class Inbox:
         if _LONG_BYTES <= len(data) <= bound:
             if not is_joined and (chunk := view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)):
                 return self._join(stream, chunk, bound)
-            # A view keeps its whole message in memory, which a stream may cause once in a round.
-            may_view = len(data) >= _LONG_BYTES * len(
-                stream
-            ) and not self.replies.cohort.any_replied(stream)
+            # A view keeps its whole message in memory, so allow only one per stream and round.
+            is_first = not self.replies.cohort.any_replied(stream)
+            may_view = is_first and len(data) >= _LONG_BYTES * len(stream)
             if may_view and (viewed := view_reply(data, len(stream))) is not None:
                 pairs = zip(viewed[0].parts, viewed[1], strict=True)
                 return viewed[0], [(part.slot, values, part.indices) for part, values in pairs]
@@ -90,18 +84,20 @@ class Inbox:
         if request.HasField("chunk") and not is_joined:
             return self._join(stream, request.chunk, bound)
         if not request.HasField("reply"):
-            raise MessageError("a message after Ready: must be a Reply")
+            raise MessageError("expected a Reply after Ready", key="event", code="unexpected")
         if (count := len(request.reply.parts)) > _max_rejections(stream):
-            # Parsing them took much memory, which the stream may do only once in a round.
+            # Parsing this used a lot of memory, so do not let the stream repeat it in this round.
             self._rejections[stream] += _max_rejections(stream)
-            reason = f"{count} parts: must be one for each of {len(stream)} devices"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
+            reason = f"the Reply has {count} parts, but must have at most {len(stream)}"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
         reply = request.reply
         return reply, [(part.slot, part.values, part.indices) for part in reply.parts]
 
     def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         is_first = chunk.plan_id == self._plan.plan_id and not chunk.offset
-        if is_first and self.replies.cohort.all_replied(stream):  # before it takes memory
+        if is_first and self.replies.cohort.all_replied(
+            stream
+        ):  # reject it before allocating memory
             self._uploads.fail(stream)
             raise self.replies.not_expected(stream[0])
         whole = self._uploads.add(stream, chunk, bound)
@@ -110,24 +106,20 @@ class Inbox:
     def _check_plan(self, reply: pb.Reply) -> None:
         plan = self._plan
         if reply.round != plan.round:
-            raise StrayError(
-                f"a reply to round {reply.round}: round {plan.round} is open",
-                Status.FAILED_PRECONDITION,
-            )
+            raise not_open("round", reply.round, plan.round)
         if reply.plan_id != plan.plan_id:
-            raise StrayError(
-                f"a reply to plan {reply.plan_id} of round {reply.round}: must be {plan.plan_id}",
-                Status.FAILED_PRECONDITION,
-            )
+            raise not_open("plan", reply.plan_id, plan.plan_id)
         if not reply.parts:
-            raise StrayError("a reply without parts: must have one for each device")
+            raise StrayError("the Reply has no parts", key="parts", code="missing")
 
     def _reject(self, stream: _Stream, slot: int | None, error: Exception) -> bytes:
-        """Reject the reply of one device; without a slot, of all devices of the stream."""
-        if not isinstance(error, MessageError):  # must not lose the replies of other devices
-            logger.error("the reply of device %d failed", stream[slot or 0], exc_info=error)
-            reason = f"an error of the server: {describe_exception(error)}"
-            error = MessageError(reason, Status.INTERNAL)
+        """Reject the reply of one device, or of the whole stream if `slot` is None."""
+        if not isinstance(error, MessageError):  # a bug must not lose the other devices' replies
+            logger.error(
+                "failed to process the reply of device %d", stream[slot or 0], exc_info=error
+            )
+            reason = f"internal server error: {describe_exception(error)}"
+            error = MessageError(reason, Status.INTERNAL, code="failed")
         if isinstance(error, StrayError):
             self.replies.stray.append((stream[0], str(error)))
             slot = None
@@ -140,7 +132,7 @@ class Inbox:
         return rejection
 
     def is_flooding(self, stream: _Stream) -> bool:
-        """Whether so much of a stream was rejected that it should be disconnected."""
+        """Return True if a stream has sent so much invalid data that it should be disconnected."""
         limit = _max_rejections(stream)
         dropped = self._uploads.dropped_bytes[stream]
         return self._rejections[stream] > limit or dropped > limit * plan_bound(
@@ -154,11 +146,9 @@ class Inbox:
     def receive_simulated(
         self, streams: Sequence[_Stream], payloads: Sequence[Payload | None]
     ) -> None:
-        """Receive the replies of simulated processes, without the protobuf around their bytes.
+        """Receive the replies of simulated processes, without serializing and parsing them.
 
-        Args:
-            streams: The processes.
-            payloads: By device id; None for a device that sends no reply.
+        `payloads` is indexed by device id, with None for a device that does not reply.
         """
         method, senders = self.replies.method, list[tuple[_Stream, int]]()
         limit = min(each.max_bytes(method.width) for each in method.possible_compressors)
@@ -194,5 +184,5 @@ class Inbox:
 
 
 def _max_rejections(stream: _Stream) -> int:
-    """How many rejections a stream may cause in a round."""
+    """The maximum number of rejections per stream and round."""
     return 4 * len(stream) + 4

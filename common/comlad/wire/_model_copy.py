@@ -19,19 +19,18 @@ from comlad.method import (
 from comlad.problems import Objective
 from comlad.rng import keyed_generator
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._pieces import require_size
 from comlad.wire._welcome import Welcome
 
 
 class ModelMismatchError(MessageError):
-    """The copy differs from the server's model. The device joins again, and is sent all of it."""
+    """The copy differs from the server's model. The device rejoins to get the whole model."""
 
 
 class ModelCopy:
-    """The model w of a device process; it outlives a stream.
+    """The model w of a device process in a run with [downlink] bits. It survives reconnects.
 
-    Args:
-        welcome: That of a run with [downlink] bits.
-        objective: From which x_0 is computed, if the server says how.
+    If Welcome has the seed of x_0, the device computes x_0 itself from `objective`.
     """
 
     def __init__(self, welcome: Welcome, objective: Objective) -> None:
@@ -39,7 +38,7 @@ class ModelCopy:
         self._compressor, self._dimension = welcome.compressor, welcome.dimension
         self._sent: SentModel | None = None
         if welcome.initial_key:
-            # A problem's own `initial` may need the server's data. x_0 is sent then.
+            # A custom `initial` may need the server's data. In that case the server sends x_0.
             with suppress(Exception):
                 initial = objective.initial(keyed_generator(welcome.initial_key))
                 self._sent = SentModel.first(initial.astype(objective.dtype, copy=False))
@@ -50,39 +49,42 @@ class ModelCopy:
         return 0 if self._sent is None else self._sent.id
 
     def keep(self, model: NDArray[Any], message: pb.Round) -> None:
-        """Replace the copy by the model of a valid Round."""
+        """Replace the copy with the model of a valid Round."""
         self._sent = SentModel(model, message.model_id)
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates) -> NDArray[Any]:
-        """The model after some updates; earlier models do not change.
+        """Apply updates, and return the result as a new array.
 
         Raises:
-            MessageError: They are malformed, or for another model.
-            ModelMismatchError: The result has another checksum. The copy is dropped.
+            MessageError: The updates are malformed, or apply to a different model.
+            ModelMismatchError: The result has the wrong checksum. The copy is dropped.
         """
         if self._sent is None or message.base_id != self.id:
-            raise MessageError(f"updates of model {message.base_id:x}: must be of {self.id:x}")
+            reason = (
+                f"the updates apply to model {message.base_id:x}, but the device has {self.id:x}"
+            )
+            raise MessageError(reason, key="base_id", code="mismatch")
         if len(message.updates) > MAX_UPDATES:
-            raise MessageError(f"{len(message.updates)} updates: must be at most {MAX_UPDATES}")
+            reason = f"expected at most {MAX_UPDATES} model updates, but got {len(message.updates)}"
+            raise MessageError(reason, key="updates", code="wrong-size")
         model = self._sent.model
         for update in message.updates:
             model = add_change(model, self._read(update))
         if message.HasField("crc32") and (own := model_checksum(model)) != message.crc32:
             self._sent = None
-            raise ModelMismatchError(
-                f"a model with the checksum {own:08x}: must have the server's, {message.crc32:08x}"
-            )
+            reason = f"the model's checksum is {own:08x}, but the server's is {message.crc32:08x}"
+            raise ModelMismatchError(reason, key="crc32", code="mismatch")
         return model
 
     def _read(self, update: pb.ModelUpdate) -> Payload:
         code, key, dimension, kept = update.indices, update.mask_key, self._dimension, None
         if not 1 <= update.count <= dimension:
-            raise MessageError(f"an update of {update.count} values: must be 1 to {dimension}")
+            reason = f"a model update must have 1 to {dimension} values, but has {update.count}"
+            raise MessageError(reason, key="count")
         if key:
             has_mask = mask_scope(self._compressor) == "round" and not code
-            if len(key) != (right := MASK_KEY_BYTES * has_mask):
-                raise MessageError(f"an update's mask key of {len(key)} bytes: must be {right}")
+            require_size("ModelUpdate.mask_key", len(key), MASK_KEY_BYTES * has_mask)
             kept = mask_for(self._compressor, dimension, key)
         elif code:
             kept = decode_indices(code, update.count, dimension)
@@ -90,5 +92,5 @@ class ModelCopy:
         change.indices = kept
         change.check(dimension)
         if not np.isfinite(change.values).all():
-            raise MessageError("the values of an update: must be finite")
+            raise MessageError("a model update is not finite", key="values", code="not-finite")
         return change

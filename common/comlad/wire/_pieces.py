@@ -1,40 +1,37 @@
-"""Serialised messages as lists of byte buffers ("pieces"), and their division into chunks.
+"""Serialized messages as lists of byte buffers ("pieces"), and splitting them into chunks.
 
-So the model and long vectors are copied only once, when a message is sent: their protobuf fields
-are written by hand around a view of the array. A message of more than 4 MiB is sent in chunks.
+Protobuf would copy the model and other large vectors twice. Their fields are therefore written by
+hand around a view of the array, which is copied only once, when the message is sent.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import pairwise
+from typing import TypeVar
 
 import numpy as np
+from google.protobuf.message import DecodeError, Message
 from numpy.typing import ArrayLike, NDArray
 
 from comlad.compression import Buffer
+from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
 
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
-# Larger chunks take less time, but every stream buffers one or two.
+# Larger chunks are faster, but every stream buffers one or two of them.
 CHUNK_BYTES = 2**20
 
+M = TypeVar("M", bound=Message)
 _Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 _VARINT, _LENGTH_DELIMITED, _FIXED32 = 0, 2, 5  # protobuf's wire types
-_VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the least numbers of 1 to 5 bytes
+_VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the smallest varints of 1 to 5 bytes
 
 
 def split_message(
     event: _Event, plan_id: int, pieces: list[Buffer], chunk: int = CHUNK_BYTES
 ) -> Iterator[list[Buffer]]:
-    """Yield the pieces of a message as they are, or if it is too large, those of each chunk.
-
-    Args:
-        event: The type of the message.
-        plan_id: Of its Round or Reply.
-        pieces: Its bytes.
-        chunk: The bytes of the message in each chunk.
-    """
+    """Yield the pieces of a message, or of each chunk if the message exceeds 4 MiB."""
     if (size := total_size(pieces)) <= MAX_MESSAGE_BYTES:
         yield pieces
         return
@@ -45,31 +42,31 @@ def split_message(
 
 
 def chunk_size(receivers: int) -> int:
-    """The size in bytes of the chunks of a message to several receivers.
+    """The chunk size in bytes for a message that is sent to several receivers.
 
-    A power of two from 64 KiB to `CHUNK_BYTES`, so that a chunk for each takes 4 MiB if possible.
+    It is a power of two from 64 KiB to `CHUNK_BYTES`; one chunk per receiver totals about 4 MiB.
     """
     share = max(2**22 // max(receivers, 1), 2**16)
     return min(1 << share.bit_length() - 1, CHUNK_BYTES)
 
 
 def windows(pieces: Sequence[Buffer], size: int) -> Iterator[bytes]:
-    """Copy all bytes of the pieces, `size` at a time."""
+    """Yield the concatenated pieces in blocks of `size` bytes."""
     for start, end in _bounds(total_size(pieces), size):
         yield b"".join(_window(pieces, start, end))
 
 
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
-    """Bytes or a serialised message as a field of another message."""
+    """Wrap bytes or a serialized message as a field of an enclosing message."""
     return [field_head(number, total_size(pieces)), *pieces]
 
 
 def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, list[memoryview]]:
-    """The other fields of a serialised message, and views of the contents of those of a number.
+    """Split a serialized message into its other fields, and views of the fields with this number.
 
     Raises:
-        ValueError: It is malformed, or has more than `most` fields, or one of a type or with a
-            number that this protocol does not use. Protobuf is to decide about such a message.
+        ValueError: The message is malformed, has more than `most` fields, or has a field that this
+            protocol does not use. The caller then falls back to protobuf's parser.
     """
     others, found, end = list[memoryview](), list[memoryview](), 0
     while (start := end) < len(message) and len(others) + len(found) < most:
@@ -88,7 +85,7 @@ def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, lis
 
 
 def _read_varint(data: memoryview, start: int) -> tuple[int, int]:
-    """The number of at most five bytes at an offset, and the offset after it."""
+    """Read a varint of at most five bytes; return its value and the offset after it."""
     number = 0
     for position, byte in enumerate(data[start : start + 5]):
         number |= (byte & 0x7F) << 7 * position
@@ -104,13 +101,37 @@ def field_head(number: int, size: int) -> bytes:
 
 
 def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
-    """The bytes of each number, from 0 to 2^35 − 1, as a varint."""
+    """The size in bytes of each number as a varint; numbers must be below 2^35."""
     return _VARINT_STARTS.searchsorted(np.asarray(numbers), side="right")
 
 
 def total_size(pieces: Iterable[Buffer]) -> int:
-    """The bytes of all pieces."""
     return sum(map(len, pieces))
+
+
+def parse(kind: type[M], data: Buffer) -> M:
+    """Parse a protobuf message; raises MessageError if it is malformed."""
+    try:
+        return kind.FromString(data)  # type: ignore[arg-type]  # protobuf also accepts a view
+    except DecodeError as error:
+        raise MessageError(f"the message is not a valid {kind.__name__}") from error
+
+
+def starts_with_field(message: Buffer, number: int) -> bool:
+    """Return True if a serialized message starts with this length-delimited field."""
+    return message[:1] == field_head(number, 0)[:1]
+
+
+def require_size(field: str, found: int, *allowed: int, unit: str = "bytes") -> None:
+    """Raise MessageError unless a field of a message has one of the allowed sizes."""
+    if found not in allowed:
+        message = f"{field} must have {' or '.join(map(str, allowed))} {unit}, but has {found}"
+        raise MessageError(message, key=field, code="wrong-size")
+
+
+def too_large(size: int, limit: int) -> MessageError:
+    message = f"the message has {size} bytes, but the limit is {limit}"
+    return MessageError(message, Status.RESOURCE_EXHAUSTED, code="wrong-size")
 
 
 def _bounds(size: int, chunk: int) -> Iterator[tuple[int, int]]:
@@ -119,7 +140,7 @@ def _bounds(size: int, chunk: int) -> Iterator[tuple[int, int]]:
 
 
 def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryview]:
-    """The bytes from start to end of all pieces together."""
+    """Yield views of the byte range from `start` to `end` of the concatenated pieces."""
     for piece in pieces:
         if start < len(piece) and end > 0:
             yield memoryview(piece)[max(start, 0) : end]
@@ -127,7 +148,7 @@ def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryvi
 
 
 def varint(number: int) -> bytes:
-    """A number of at least 0 as protobuf encodes it."""
+    """Encode a non-negative integer as a protobuf varint."""
     encoded = bytearray()
     while number >= 0x80:
         encoded.append(number & 0x7F | 0x80)

@@ -1,11 +1,10 @@
-"""Check and decode the messages that a device process receives after Welcome."""
+"""Validate and decode the messages that a device process receives after Welcome."""
 
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
-from google.protobuf.message import DecodeError
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.compression import decode_indices, mask_scope
@@ -18,10 +17,10 @@ from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Chunk, Download, view_chunk
 from comlad.wire._control import parse_response
 from comlad.wire._model_copy import ModelCopy
-from comlad.wire._pieces import field_head
+from comlad.wire._pieces import field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
-# What a message is to a device process.
+# A decoded message from the server.
 Event = Assignment | pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.Finished
 _Model = NDArray[Any]
 
@@ -29,7 +28,7 @@ _Model = NDArray[Any]
 _TYPES: dict[str, np.dtype[Any]] = {f"float{8 * size}": np.dtype(f"<f{size}") for size in (8, 4, 2)}
 _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
 _CHUNK_FIELD = pb.TrainResponse.CHUNK_FIELD_NUMBER
-# Larger than the tag and length of a Round.
+# Enough for the tags and lengths of a Round and its model.
 _HEAD_BYTES = 12
 
 
@@ -38,8 +37,8 @@ class RoundDecoder:
 
     Args:
         welcome: The Welcome of the stream.
-        dtype: The type of the problem's gradients, which models get.
-        copy: The model that Ready has named, in a run with [downlink] bits.
+        dtype: The dtype of the problem's gradients, to which models are converted.
+        copy: The device's copy of the model, in a run with [downlink] bits.
     """
 
     def __init__(
@@ -53,36 +52,36 @@ class RoundDecoder:
         self._index_type = index_type(welcome.device_count)
         scope = mask_scope(welcome.compressor)
         self._common_key_bytes = MASK_KEY_BYTES if scope == "round" else 0
-        self._key_bytes = MASK_KEY_BYTES if scope == "device" else 0  # of each device
+        self._key_bytes = MASK_KEY_BYTES if scope == "device" else 0  # per device
         self._has_state = welcome.device_state.on_devices
         # The tag and length of a model in each type.
         self._model_heads = [
             (field_head(MODEL_FIELDS[name], sent.itemsize * self._dimension), sent)
             for name, sent in _TYPES.items()
         ]
-        # Before the model are its own head and that of the Round, usually of the same size.
+        # Two field headers precede the model, the Round's and its own, usually of equal size.
         self._download = Download(self.max_bytes, 2 * len(self._model_heads[0][0]))
         self._previous: Assignment | None = None  # the last round on the stream
 
     @property
     def max_bytes(self) -> int:
-        """The largest size in bytes of a message with a Round."""
+        """The maximum size in bytes of a message with a Round."""
         # Each device may be sent a slot, N subsets, a task, a mask key and its last accepted reply.
         own = 4 * self._device_count + 45
         return 8 * self._dimension + 4 * self._device_count + self._devices * own + 256
 
     def decode(self, data: bytes) -> Event | None:
-        """Check and decode a message; None if it is a chunk of a round, but not the last one.
+        """Validate and decode a message; returns None for every chunk except the last.
 
         Raises:
-            MessageError: It is malformed, does not fit the experiment, or changes another model
-                than that of the round before.
+            MessageError: The message is malformed, does not fit the experiment, or is a change to
+                a model other than the previous one.
         """
         chunk = view_chunk(data, _CHUNK_FIELD)
         message, model = self._parse(data) if chunk is None else (chunk, None)
         if isinstance(message, Chunk):
             if not message.offset and self._model_start(message.data) is not None:
-                self._previous = None  # the new model can then take the memory of the last one
+                self._previous = None  # lets the new model reuse the previous model's memory
             if (whole := self._download.add(message)) is None:
                 return None
             message, model = self._parse(whole)
@@ -94,13 +93,15 @@ class RoundDecoder:
                 return self._previous
             case pb.Rejection() | pb.Checkpoints() | pb.StateRequest() | pb.Finished():
                 return message
-        found = "no event" if message is None else type(message).__name__
-        raise MessageError(f"{found} in the middle of a run")
+        found = "empty" if message is None else type(message).__name__
+        raise MessageError(
+            f"unexpected {found} message during a run", key="event", code="unexpected"
+        )
 
     def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None]:
-        """The event in a TrainResponse, and its model if the message begins with that.
+        """The event in a TrainResponse, and the model if that is its first field.
 
-        Such a model is not copied if it is aligned. Protobuf would copy it twice.
+        An aligned model is returned as a view, whereas protobuf would copy it twice.
         """
         if (found := self._model_start(data)) is not None:
             head, start, dtype = found
@@ -110,19 +111,15 @@ class RoundDecoder:
                 if not model.flags.aligned:
                     model = model.copy()
                 model.flags.writeable = False
-                try:
-                    # A view is possible, too.
-                    return pb.Round.FromString(data[end:]), model  # type: ignore[arg-type]
-                except DecodeError as error:
-                    raise MessageError("bytes that are not a TrainResponse") from error
+                return parse(pb.Round, data[end:]), model
         response = parse_response(data)
         event = response.WhichOneof("event")
         return getattr(response, event) if event else None, None
 
     def _model_start(self, data: bytes | memoryview) -> tuple[int, int, np.dtype[Any]] | None:
-        """The offsets of the field and the numbers, and their type, of a model that comes first."""
+        """The field offset, data offset and dtype of the model, if it is the first field."""
         heads = bytes(data[:_HEAD_BYTES])
-        # After a tag of one byte and the length of the Round, whose last byte is below 128.
+        # Skip the Round's one-byte tag and its varint length, whose last byte is below 128.
         field = next((i + 1 for i in range(1, len(heads)) if heads[i] < 0x80), 0)
         for head, dtype in self._model_heads:
             if field and heads.startswith(head, field):
@@ -134,23 +131,26 @@ class RoundDecoder:
         if slots:
             self._check_slots(slots)
             devices = len(slots)
-        if len(tasks) != devices or max(tasks) >= self._device_count:
-            requirement = f"must be {devices}, each below {self._device_count}"
-            raise MessageError(f"tasks {tasks[:20]}: {requirement}")
+        require_size("Round.tasks", len(tasks), devices, unit="entries")
+        if max(tasks) >= self._device_count:
+            raise _invalid(
+                "tasks", f"must be below {self._device_count}, but contains {max(tasks)}"
+            )
         permutation = subsets = None
         order, own = message.permutation, message.subsets
         if own and order:
-            raise MessageError("a permutation and subsets: must be one of them")
+            raise _invalid("subsets", "cannot be combined with a permutation")
         if own:
             subsets = self._decode_subsets(own, devices)
         else:
             permutation = self._decode_permutation(order)
         common, keys = message.common_mask_key, message.mask_keys
-        self._check_keys(common, keys, devices)
+        require_size("Round.common_mask_key", len(common), self._common_key_bytes)
+        require_size("Round.mask_keys", len(keys), devices * self._key_bytes)
         if model is None:
             model = self._decode_model(message)
         elif message.WhichOneof("model") is not None:
-            raise MessageError("two models: must be one")
+            raise _invalid("model", "is set twice")
         return Assignment(
             message.round,
             message.plan_id,
@@ -168,74 +168,56 @@ class RoundDecoder:
     def _check_slots(self, slots: Sequence[int]) -> None:
         is_ascending = all(slot < following for slot, following in pairwise(slots))
         if not is_ascending or len(slots) >= self._devices or slots[-1] >= self._devices:
-            requirement = f"must be ascending, and some of {self._devices}"
-            raise MessageError(f"slots {slots[:20]}: {requirement}")
+            raise _invalid("slots", f"must be an ascending, proper subset of {self._devices} slots")
 
     def _decode_model(self, message: pb.Round) -> _Model:
-        match message.WhichOneof("model"):
-            case "model_change":
-                return self._changed_model(message.model_change)
-            case "model_updates":
-                if self._copy is None:
-                    raise MessageError("updates of a model that Ready has not named")
-                return self._copy.updated(message.model_updates)
-            case "model_float16":
-                data, dtype = message.model_float16, _TYPES["float16"]
-            case "model_float32":
-                data, dtype = message.model_float32, _TYPES["float32"]
-            case _:
-                data, dtype = message.model_float64, _TYPES["float64"]
-        if len(data) != (right := dtype.itemsize * self._dimension):
-            raise MessageError(f"a model of {len(data)} bytes: must be {right}")
+        field = message.WhichOneof("model") or "model_float64"
+        if field == "model_change":
+            return self._changed_model(message.model_change)
+        if field == "model_updates":
+            if self._copy is None:
+                raise _invalid(field, "requires Ready.model_id, which this device did not send")
+            return self._copy.updated(message.model_updates)
+        data, dtype = getattr(message, field), _TYPES[field.removeprefix("model_")]
+        require_size("Round.model", len(data), dtype.itemsize * self._dimension)
         return np.frombuffer(data, dtype)
 
     def _changed_model(self, change: pb.ModelChange) -> _Model:
         previous = self._previous
         if previous is None or previous.plan_id != change.base_plan_id:
-            raise MessageError(
-                f"a change of the model of plan {change.base_plan_id}: "
-                "must be of the plan received before"
-            )
+            raise _invalid("model_change", f"is based on the unknown plan {change.base_plan_id}")
         kind = change.WhichOneof("values") or "float64"
         data, dtype = getattr(change, kind), _TYPES[kind]
         count, rest = divmod(len(data), dtype.itemsize)
         if rest or count > self._dimension:
-            requirement = f"must be at most {self._dimension} whole {kind} numbers"
-            raise MessageError(f"a change of {len(data)} bytes: {requirement}")
+            raise _invalid("model_change", f"must have at most {self._dimension} {kind} values")
         changed = decode_indices(change.indices, count, self._dimension)
         return patched(previous.model, changed, np.frombuffer(data, dtype))
 
     def _decode_permutation(self, data: bytes) -> NDArray[np.intp]:
-        if len(data) != (right := self._device_count * self._index_type.itemsize):
-            raise MessageError(f"a permutation of {len(data)} bytes: must be {right}")
+        require_size("Round.permutation", len(data), self._device_count * self._index_type.itemsize)
         permutation = np.frombuffer(data, self._index_type).tolist()
         if set(permutation) != set(range(self._device_count)):
-            raise MessageError("a permutation without some subsets: must have each once")
+            raise _invalid("permutation", "must contain every subset exactly once")
         return np.array(permutation, np.intp)
-
-    def _check_keys(self, common: bytes, keys: bytes, devices: int) -> None:
-        if len(common) != (right := self._common_key_bytes):
-            raise MessageError(f"a common mask key of {len(common)} bytes: must be {right}")
-        if len(keys) != (right := devices * self._key_bytes):
-            raise MessageError(f"mask keys of {len(keys)} bytes: must be {right}")
 
     def _decode_subsets(self, data: bytes, rows: int) -> NDArray[np.intp]:
         count, load = self._device_count, self._load
-        if len(data) != (right := rows * load * self._index_type.itemsize):
-            raise MessageError(f"subsets of {len(data)} bytes: must be {right}")
+        require_size("Round.subsets", len(data), rows * load * self._index_type.itemsize)
         subsets = np.frombuffer(data, self._index_type).reshape(rows, load).astype(np.intp)
         ordered = np.sort(subsets, axis=1)
         if ordered.max() >= count or (ordered[:, 1:] == ordered[:, :-1]).any():
-            shown = subsets.reshape(-1)[:20].tolist()
-            raise MessageError(f"subsets {shown}: must be distinct, each below {count}")
+            raise _invalid("subsets", f"must be below {count}, and distinct within each task")
         return subsets
 
     def _decode_last_accepted(self, message: pb.Round, devices: int) -> tuple[LastAccepted, ...]:
         rounds, checksums = message.last_accepted, message.state_checksums
-        if len(rounds) != devices or max(rounds) > message.round:
-            raise MessageError(
-                f"last accepted {rounds[:20]}: must be {devices} numbers of at most {message.round}"
-            )
-        if len(checksums) != devices:
-            raise MessageError(f"{len(checksums)} state checksums: must be {devices}")
+        require_size("Round.last_accepted", len(rounds), devices, unit="entries")
+        require_size("Round.state_checksums", len(checksums), devices, unit="entries")
+        if max(rounds) > message.round:
+            raise _invalid("last_accepted", f"must not exceed the current round ({message.round})")
         return tuple(map(LastAccepted, rounds, checksums))
+
+
+def _invalid(field: str, problem: str) -> MessageError:
+    return MessageError(f"Round.{field} {problem}", key=f"Round.{field}")

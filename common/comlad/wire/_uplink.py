@@ -1,4 +1,4 @@
-"""Encode the replies of device processes, find the values in long ones, and bound their size."""
+"""Encode replies, locate the values in large replies without copying, and bound their size."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
@@ -10,22 +10,26 @@ from comlad.engine import Assignment, Replies, RoundPlan
 from comlad.method import Method
 from comlad.runs import MessagePart
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MAX_MESSAGE_BYTES, as_field, field_head, split_field, split_message
+from comlad.wire._pieces import (
+    MAX_MESSAGE_BYTES,
+    as_field,
+    field_head,
+    split_field,
+    split_message,
+    starts_with_field,
+)
 
-# An upper bound for tags, lengths, round, plan and slot around a payload.
+# An upper bound on the tags, lengths, round, plan and slot around a payload.
 _FRAMING = 64
-# gRPC accepts at least this size, so that `Inbox` can reject a message that is a little too large
-# with a reason.
+# gRPC always accepts this size, so that `Inbox` can explain why a slightly oversized message fails.
 _MIN_TRANSPORT_BOUND = 2**16
 
 
 def reply_messages(assignment: Assignment, payloads: Iterable[Payload | None]) -> Iterator[bytes]:
-    """The messages of a reply: one, or its chunks if it is too large for one.
+    """Yield a reply as one message, or as chunks if it is too large.
 
-    Args:
-        assignment: The assignment to which it replies.
-        payloads: Of the devices that take part; None for one that sends no reply. They must not all
-            be None.
+    `payloads` has an entry for each participating device: None if it does not reply. At least one
+    device must reply.
     """
     slots = count() if assignment.slots is None else assignment.slots
     pieces = encode_reply(assignment, zip(slots, payloads, strict=False))
@@ -37,7 +41,7 @@ def encode_reply(
 ) -> list[Buffer]:
     """The TrainRequest with the payloads of these slots, in pieces.
 
-    The bytes are those that protobuf would write, after it copied each vector twice.
+    The bytes equal protobuf's output, but the vectors are not copied.
     """
     pieces: list[Buffer] = [pb.Reply(round=plan.round, plan_id=plan.plan_id).SerializeToString()]
     for slot, payload in payloads:
@@ -54,11 +58,11 @@ def encode_reply(
 
 
 def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | None:
-    """The Reply in a TrainRequest without its values, and a view of those of each part.
+    """Parse a Reply without its values, and return those as views; protobuf would copy them twice.
 
-    Protobuf would copy them twice. None unless it is a plain Reply of at most so many devices.
+    Returns None unless the message is a plain Reply with at most `devices` parts.
     """
-    if data[:1] != field_head(pb.TrainRequest.REPLY_FIELD_NUMBER, 0)[:1]:
+    if not starts_with_field(data, pb.TrainRequest.REPLY_FIELD_NUMBER):
         return None
     values: list[Buffer] = []
     try:
@@ -76,28 +80,28 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
 
 def part_size(slot: int, values: int, indices: int) -> MessagePart:
     """The size of a device's part of a reply, from the number of bytes of values and indices."""
-    # Each field has a tag of one byte, and a varint: the slot, or its length.
+    # Each field has a one-byte tag and a varint, which is either the slot or the field's length.
     heads = sum([len(field_head(1, number)) for number in (slot, values, indices) if number])
     return MessagePart(slot, values + indices, heads + values + indices)
 
 
 def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
-    """The largest size in bytes of a reply in this round, by the process of these devices."""
+    """The maximum size in bytes of these devices' reply in this round."""
     width, compressors = replies.method.width, replies.compressors
     more = _FRAMING + replies.method.trailer_bytes
     return sum([compressors[device].max_bytes(width) + more for device in devices]) + _FRAMING
 
 
 def reply_bound(method: Method, devices: int) -> int:
-    """The largest size in bytes of a reply by a process with that many devices, in any round."""
+    """The maximum size in bytes of a reply from a process with this many devices, in any round."""
     return devices * (method.max_payload_bytes + _FRAMING) + _FRAMING
 
 
 def transport_bound(method: Method) -> int:
     """The largest message in bytes that gRPC should accept from a device process.
 
-    It is the largest reply for all devices (a Join is shorter), since a message takes memory before
-    it can be checked.
+    A message occupies memory before it can be validated, so the limit is the size of the largest
+    possible reply for all devices. A Join is always smaller.
     """
     largest = reply_bound(method, method.device_count)
     return min(max(largest, _MIN_TRANSPORT_BOUND), MAX_MESSAGE_BYTES)

@@ -1,7 +1,8 @@
-"""Encode and decode the Welcome message: the experiment, as far as a device process needs it."""
+"""Encode and decode the Welcome message: the settings that a device process needs."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -47,34 +48,35 @@ from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response
+from comlad.wire._pieces import require_size
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The experiment as a device process knows it.
+    """The settings of the experiment that a device process receives.
 
     Args:
-        device_count: N.
-        dimension: Q, the length of the model.
-        rounds: T.
+        device_count: The number of devices, N.
+        dimension: The number of model parameters, Q.
+        rounds: The total number of rounds, T.
         problem: The problem, without its data.
         coding: The gradient code.
         estimator: The estimator, with all parameters set.
         compressor: The compressor, or a chain of two.
-        dataset_bytes: The size of the serialised dataset.
-        dataset_sha256: The digest of the serialised dataset.
+        dataset_bytes: The size of the serialized dataset.
+        dataset_sha256: The digest of the serialized dataset.
         devices: The ids of the process's devices, by slot.
         keys: The random key of each device.
-        batch: b, the number of samples of a subset that a device draws in a round; None: all.
-        local: The steps that a device makes in a round.
-        evaluation_every: Rounds between two models that the server evaluates.
-        audited: Whether the server computes replies again.
-        downlink_bits: [downlink] bits; None: the server sends no updates of the model.
+        batch: The batch size per subset; None for full gradients.
+        local: The [local] table: the local steps of a round.
+        evaluation_every: The server's evaluation interval in rounds.
+        audited: True if the server recomputes sampled updates.
+        downlink_bits: [downlink] bits; None if the downlink is not compressed.
         initial_key: The random key from which the problem computes x_0; empty if there is none.
         privacy: The [privacy] table with its mode, if there is one.
-        token: Names the stream in other calls; is no part of the experiment, and not compared.
+        token: Identifies the stream in other calls; ignored in comparisons.
     """
 
     device_count: int
@@ -104,18 +106,18 @@ class Welcome:
         secrets: Secrets | None = None,
         target: AttackTarget | None = None,
     ) -> DeviceGroup:
-        """The devices of the process, ready for their first round.
+        """Create the devices of this process from the dataset.
 
         Args:
             arrays: The dataset.
             attack: The attack of Byzantine devices.
-            secrets: The secrets of the run, if the attacker knows them; the server sends none.
+            secrets: The secrets of the run, for an omniscient attacker.
             target: The point at which the attack applies.
 
         Raises:
-            ConfigError: The attack does not work with N devices, the secrets are those of
-                another experiment, an omniscient attacker cannot read the data of all devices, or
-                the devices' own data does not fit the problem.
+            ConfigError: The attack does not work with N devices, the secrets belong to a
+                different experiment, an omniscient attacker cannot read the data of all devices, or
+                the devices' local data does not fit the problem.
             MessageError: The dataset does not fit the problem.
         """
         if isinstance(attack, ChecksDevices):
@@ -132,13 +134,14 @@ class Welcome:
         except ConfigError as error:
             if is_on_devices(self.problem):
                 raise
-            raise MessageError(f"a dataset that does not fit the problem: {error}") from error
+            message = f"the dataset does not fit the problem: {error}"
+            raise MessageError(message, key="dataset", code="mismatch") from error
         if objective.dimension != self.dimension:
-            raise MessageError(
-                f"a dataset for dimension {objective.dimension}: must be {self.dimension}"
-            )
+            message = f"the dataset implies {objective.dimension} parameters, not {self.dimension}"
+            raise MessageError(message, key="Welcome.dimension", code="mismatch")
         if self.batch is not None and not self._has_samples(objective):
-            raise MessageError(f"batch {self.batch} of a problem without samples in each subset")
+            message = "the server set a batch size, but a subset of the data has no samples"
+            raise MessageError(message, key="Welcome.batch", code="mismatch")
         local = local_update(
             objective,
             self.coding,
@@ -162,7 +165,7 @@ class Welcome:
         return Arithmetic(probe.fingerprint(probe.subset_for(self.devices)), describe_build())
 
     def _has_samples(self, objective: Objective) -> bool:
-        """Whether each subset that the devices can be asked for has samples."""
+        """Return True if every subset that may be assigned to these devices has samples."""
         if not isinstance(objective, FiniteSumObjective):
             return False
         subsets = possible_subsets(self.coding, self.devices, self.device_count)
@@ -173,17 +176,17 @@ class Welcome:
 def encode_welcome(
     prepared: Prepared, devices: Sequence[int], dataset: DatasetDigest, token: bytes = b""
 ) -> bytes:
-    """The serialised Welcome for the process of these devices."""
+    """The serialized Welcome for the process of these devices."""
     experiment = prepared.experiment
     welcome = pb.Welcome(
         device_count=experiment.devices.count,
         dimension=prepared.objective.dimension,
         rounds=experiment.rounds,
-        problem=_component(PROBLEMS, experiment.problem),
-        coding=_component(CODINGS, experiment.coding),
-        estimator=_component(ESTIMATORS, experiment.estimator),
+        problem=_encode_component(PROBLEMS, experiment.problem),
+        coding=_encode_component(CODINGS, experiment.coding),
+        estimator=_encode_component(ESTIMATORS, experiment.estimator),
         compressors=[
-            _component(COMPRESSORS, _with_kept_count(stage, prepared.method.width))
+            _encode_component(COMPRESSORS, _with_kept_count(stage, prepared.method.width))
             for stage in chain_stages(experiment.compressor)
         ],
         dataset_bytes=dataset.size,
@@ -208,32 +211,34 @@ def encode_welcome(
 def decode_welcome(
     message: pb.Welcome, joined: tuple[int, ...] = (), code: Sequence[Path] = ()
 ) -> Welcome:
-    """Check and decode a Welcome.
+    """Validate and decode a Welcome.
 
     Args:
-        message: As received.
-        joined: The devices in the process's Join; empty if the certificate decides.
-        code: The directories with Python files from which parts may be loaded.
+        message: The received message.
+        joined: The devices in the process's Join; empty if the certificate determines them.
+        code: The directories from which custom components may be loaded.
 
     Raises:
         ConfigError: A Python file of the experiment is not in these directories.
-        MessageError: The message is malformed or of another version, or a part is unknown here.
+        MessageError: The message is malformed or incompatible, or a component is unknown.
     """
     _check_version(message)
     devices, keys = tuple(message.device_ids), tuple(message.device_keys)
     if joined and devices != joined:
-        raise MessageError("a Welcome for other devices: must be for those in Join")
+        reason = "Welcome lists different devices than Join"
+        raise MessageError(reason, key="Welcome.device_ids", code="mismatch")
     if not devices or len(set(devices)) != len(devices) or max(devices) >= message.device_count:
-        raise MessageError(f"a Welcome for {len(devices)} devices: must be one or more, each once")
-    if [len(key) for key in keys] != [16] * len(devices):
-        raise MessageError(f"{len(keys)} device keys: must be {len(devices)} of 16 bytes")
+        raise MessageError("Welcome must list distinct, existing devices", key="Welcome.device_ids")
+    require_size("Welcome.device_keys", len(keys), len(devices), unit="entries")
+    for key in keys:
+        require_size("Welcome.device_keys", len(key), 16, unit="bytes per device")
     return Welcome(
         device_count=message.device_count,
         dimension=message.dimension,
         rounds=message.rounds,
-        problem=_part(PROBLEMS, message.problem, code),
-        coding=_part(CODINGS, message.coding, code),
-        estimator=_part(ESTIMATORS, message.estimator, code),
+        problem=_decode_component(PROBLEMS, message.problem, code),
+        coding=_decode_component(CODINGS, message.coding, code),
+        estimator=_decode_component(ESTIMATORS, message.estimator, code),
         compressor=_compressor(message, code),
         dataset_bytes=message.dataset_bytes,
         dataset_sha256=message.dataset_sha256,
@@ -252,36 +257,35 @@ def decode_welcome(
 
 def _check_version(message: pb.Welcome) -> None:
     check_protocol(device=PROTOCOL, server=message.protocol)
-    # Builds between two releases have the same number. Protobuf skips a field that it does not
-    # know, and the device would compute something else than the server expects.
+    # Unreleased builds share a protocol version. Protobuf would skip an unknown field, and the
+    # device would then compute something different from what the server expects.
     known = deepcopy(message)
     known.DiscardUnknownFields()
     if known.ByteSize() != message.ByteSize():
-        raise MessageError(
-            "a Welcome with fields that this device does not know: must be of the same version of "
-            "comlad; update the device"
-        )
+        reason = "Welcome has unknown fields; update the device to the server's version of comlad"
+        raise MessageError(reason, code="mismatch")
 
 
 def encode_scaled_problem(problem: Problem) -> bytes:
-    """The serialised message with the scales that the problem of a Welcome lacked."""
-    return pb.TrainResponse(scaled_problem=_component(PROBLEMS, problem)).SerializeToString()
+    """The serialized message that adds the standardization statistics to Welcome's problem."""
+    return pb.TrainResponse(scaled_problem=_encode_component(PROBLEMS, problem)).SerializeToString()
 
 
 def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> Welcome:
-    """The Welcome with the scales that its problem lacked, from the message after it.
+    """Add the standardization statistics from the message that follows Welcome.
 
     Raises:
-        MessageError: That is another message, or has another problem.
+        MessageError: The message has a different type, or changes the problem in any other way.
     """
     response = parse_response(data)
     if response.WhichOneof("event") != "scaled_problem":
-        raise MessageError("the message after a Welcome that lacks scales: must be scaled_problem")
-    problem = _part(PROBLEMS, response.scaled_problem, code)
+        raise MessageError("expected scaled_problem after Welcome", key="event", code="unexpected")
+    problem = _decode_component(PROBLEMS, response.scaled_problem, code)
     old, new = PROBLEMS.write(welcome.problem), PROBLEMS.write(problem)
     added = {key: new[key] for key in SCALE_KEYS if key in new and key not in old}
     if new != old | added or open_columns(problem):
-        raise MessageError("a second problem: must be that of Welcome, with the scales it lacked")
+        message = "scaled_problem must equal Welcome.problem plus the missing statistics"
+        raise MessageError(message, key="scaled_problem", code="mismatch")
     return replace(welcome, problem=problem)
 
 
@@ -298,21 +302,16 @@ def _local(message: pb.Welcome) -> Local:
     if not message.HasField("local_steps"):
         return Local()
     steps = message.local_steps
-    try:
+    with _from_server("local steps"):
         if not steps.optimizer:
             return Local(steps.count, steps.learning_rate)
         return read_fields(Local, {"steps": steps.count, "optimizer": json.loads(steps.optimizer)})
-    except (ConfigError, ValueError, RecursionError) as error:
-        raise MessageError(f"the server's local steps: {error}") from error
 
 
 def _downlink_bits(message: pb.Welcome) -> int | None:
-    if (size := len(message.initial_key)) not in (0, 16):
-        raise MessageError(f"{size} bytes as Welcome.initial_key: must be 16, or none")
-    try:
+    require_size("Welcome.initial_key", len(message.initial_key), 0, 16)
+    with _from_server("downlink"):
         return Downlink(bits=message.downlink_bits or None).bits
-    except ConfigError as error:
-        raise MessageError(f"the server's downlink: {error}") from error
 
 
 def _encode_privacy(table: Privacy) -> pb.Privacy:
@@ -323,40 +322,36 @@ def _encode_privacy(table: Privacy) -> pb.Privacy:
 
 def _privacy(message: pb.Welcome) -> Privacy:
     if not message.rounds:  # σ would be 0
-        raise MessageError("a Welcome with privacy and 0 rounds: must have at least 1")
+        raise MessageError("Welcome.rounds must be at least 1 with privacy", key="Welcome.rounds")
     sent = message.privacy
-    try:
+    with _from_server("privacy"):
         table = Privacy(sent.epsilon, sent.delta, sent.clip)
-    except ConfigError as error:
-        raise MessageError(f"the server's [privacy] {error}") from error
     return table.resolved("simulated" if sent.simulated else "protected")
 
 
 def _compressor(message: pb.Welcome, code: Sequence[Path]) -> Compressor:
-    stages = [_part(COMPRESSORS, component, code) for component in message.compressors]
-    try:
+    stages = [_decode_component(COMPRESSORS, component, code) for component in message.compressors]
+    with _from_server("compressors"):
         return chain_compressors(stages)
-    except ConfigError as error:
-        raise MessageError(f"the server's compressors: {error}") from error
 
 
 def _with_kept_count(stage: Compressor, width: int) -> Compressor:
     """The compressor with `keep` as a number of coordinates.
 
-    Devices in other languages may round a fraction differently, or take 1.0 (all) for 1.
+    Devices in other languages may round a fraction differently, or confuse 1.0 (all) with 1.
     """
     if isinstance(stage, RandomSparsification | TopK | RoundRobin):
         return replace(stage, keep=stage.kept_count(width))
     return stage
 
 
-def _component(family: Registry[T], part: T) -> pb.Component:
+def _encode_component(family: Registry[T], part: T) -> pb.Component:
     table = family.write(part.announced() if isinstance(part, Pretrained) else part)
-    # Devices with data of their own need the keys that say what it must be like.
+    # Devices with local data also need the keys that describe its format.
     unused = () if is_on_devices(part) else getattr(part, "SERVER_ONLY", ())
     for name in (*unused, *getattr(part, "EVALUATION_KEYS", ())):
         table.pop(name, None)
-    if table.get("standardize") == "test":  # devices get the scales, but not the key test
+    if table.get("standardize") == "test":  # devices get the statistics, but no test set
         table["standardize"] = True
     table, digests = without_directories(table)
     return pb.Component(
@@ -366,21 +361,29 @@ def _component(family: Registry[T], part: T) -> pb.Component:
     )
 
 
-def _part(family: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
+def _decode_component(family: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
     digests = {file.name: file.sha256 for file in component.files}
     try:
         table: Any = json.loads(component.parameters)
         if not isinstance(table, dict):
-            raise MessageError(f"parameters {component.parameters!r}: must be a JSON object")
+            raise ValueError("the parameters are not a JSON object")
         table = load_announced_parts({**table, "kind": component.kind}, digests, code)
     except (ValueError, RecursionError) as error:
-        raise _unreadable(family, component, error) from error
-    try:
+        raise _unusable(family.family, error) from error
+    with _from_server(family.family):
         part = family.read(table)
-    except ConfigError as error:
-        raise _unreadable(family, component, error) from error
     return part.on_device(code) if isinstance(part, Pretrained) else part
 
 
-def _unreadable(family: Registry[T], component: pb.Component, error: Exception) -> MessageError:
-    return MessageError(f"the server's {family.family}, {component.kind!r}: {error}")
+@contextmanager
+def _from_server(name: str) -> Iterator[None]:
+    """Turn an error in a setting that the server sent into a MessageError."""
+    try:
+        yield
+    except (ConfigError, ValueError, RecursionError) as error:
+        raise _unusable(name, error) from error
+
+
+def _unusable(name: str, error: Exception) -> MessageError:
+    code = error.code if isinstance(error, ConfigError) else "invalid-value"
+    return MessageError(f"cannot use the server's {name}: {error}", key=name, code=code)

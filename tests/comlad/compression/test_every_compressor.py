@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
-from samples import dense, first_plan, fresh_rng, name_of, repeatable, small
+from samples import dense, first_plan, fresh_rng, name_of, repeatable, replies_to, small
 
 from comlad.compression import (
     COMPRESSORS,
@@ -29,7 +29,6 @@ from comlad.compression import (
     mask_scope,
     preserved_structure,
 )
-from comlad.engine import Replies
 from comlad.errors import MessageError
 
 Tables = Sequence[dict[str, Any]]
@@ -213,7 +212,7 @@ class TestEveryCompressor:
 
     def test_reply_with_a_non_finite_vector_is_rejected(self, tables: Tables) -> None:
         prepared = small(compressor=tables)
-        replies = Replies(prepared, first_plan(prepared))
+        replies = replies_to(prepared, first_plan(prepared))
         for bad in (np.nan, np.inf, -np.inf):
             with np.errstate(over="ignore", invalid="ignore"):
                 payload = made(tables).compress(np.full(6, bad), draws())

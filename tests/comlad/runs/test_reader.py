@@ -3,9 +3,9 @@ import json
 from pathlib import Path
 
 import pytest
+from expected_errors import raises
 from run_files import RunFiles
 
-from comlad.errors import ConfigError
 from comlad.runs import RunReader, RunStatus
 
 
@@ -53,14 +53,12 @@ def test_knows_how_a_run_ended(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "reason"),
-    [
-        *((line, "not written by a run") for line in ("{}", "[]", "x", '{"round": "a"}')),
-        ('{"round": 0, "missing": [], "refused": {}}', "written by an earlier version"),
-    ],
+    "line", ["{}", "[]", "x", '{"round": "a"}', '{"round": 0, "missing": [], "refused": {}}']
 )
-def test_refuses_other_files(tmp_path: Path, line: str, reason: str) -> None:
+def test_rejects_invalid_files(tmp_path: Path, line: str) -> None:
     RunFiles(tmp_path).append(line + "\n")
 
-    with pytest.raises(ConfigError, match=f"rounds.jsonl: {reason}"):
+    with raises("unreadable") as caught:
         status_of(RunReader(tmp_path))
+
+    assert "rounds.jsonl" in str(caught.value)

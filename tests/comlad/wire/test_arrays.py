@@ -3,12 +3,13 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from samples import repeatable
 
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
@@ -33,7 +34,7 @@ def digest(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def serialised(arrays: Any) -> bytes:
+def serialized(arrays: Any) -> bytes:
     return b"".join(encode_dataset(arrays).pieces)
 
 
@@ -41,14 +42,14 @@ def decoded(encoded: EncodedDataset) -> Any:
     return decode_dataset(b"".join(encoded.pieces), encoded.digest().sha256)
 
 
-def rejection_of(**fields: Any) -> str:
+def rejection_of(**fields: Any) -> tuple[str, str]:
     good: dict[str, Any] = {"name": "a", "element_type": pb.ELEMENT_TYPE_FLOAT64, "shape": [2]}
     given: Any = good | {"data": bytes(16)} | fields
     array = pb.Array(**given)
     data = pb.Dataset(arrays=[array]).SerializeToString()
     with pytest.raises(MessageError) as caught:
         decode_dataset(data, digest(data))
-    return str(caught.value)
+    return caught.value.code, caught.value.key
 
 
 @settings(repeatable, max_examples=40)
@@ -79,7 +80,7 @@ def test_encodes_strided_and_big_endian_arrays() -> None:
 def test_encodes_a_dataset_independently_of_the_order_of_arrays() -> None:
     one, two = np.ones(2), np.zeros(3)
 
-    assert serialised({"a": one, "b": two}) == serialised({"b": two, "a": one})
+    assert serialized({"a": one, "b": two}) == serialized({"b": two, "a": one})
 
 
 @pytest.mark.parametrize("numbers", [0, 10, ARRAYS_CHUNK_BYTES // 8, ARRAYS_CHUNK_BYTES // 4 + 1])
@@ -89,7 +90,7 @@ def test_splits_a_dataset_into_chunks(numbers: int) -> None:
     messages, payloads = zip(*encode_dataset(arrays).chunks(), strict=True)
     chunks = [FetchDatasetResponse.FromString(message).chunk for message in messages]
 
-    assert b"".join(chunks) == serialised(arrays)
+    assert b"".join(chunks) == serialized(arrays)
     assert list(payloads) == [len(chunk) for chunk in chunks]
     assert all(len(chunk) <= ARRAYS_CHUNK_BYTES for chunk in chunks)
 
@@ -102,9 +103,7 @@ def test_makes_chunks_that_grpc_accepts_by_default() -> None:
 
 @pytest.mark.parametrize("dtype", [np.int32, np.bool_, np.complex128, "U3"])
 def test_rejects_arrays_of_other_types(dtype: Any) -> None:
-    with pytest.raises(
-        ConfigError, match=r"^array 'a' of .*: must be float64, float32, int64 or uint8$"
-    ):
+    with raises("wrong-type"):
         encode_dataset({"a": np.zeros(2, dtype)})
 
 
@@ -124,10 +123,10 @@ class TestEstimatorState:
         messages = [message for message, _ in encode_estimator_state(state)]
         return b"".join(FetchEstimatorStateResponse.FromString(each).chunk for each in messages)
 
-    def rejection_of(self, data: bytes) -> str:
+    def rejection_of(self, data: bytes) -> tuple[str, str]:
         with pytest.raises(MessageError) as caught:
             decode_estimator_state(data, 3)
-        return str(caught.value)
+        return caught.value.code, caught.value.key
 
     def test_is_decoded_exactly(self) -> None:
         received = decode_estimator_state(self.sent(self.STATE), 3)
@@ -142,7 +141,7 @@ class TestEstimatorState:
         received = decode_estimator_state(data, 3, np.float32)
 
         assert received["estimate"].dtype == np.float32
-        assert self.rejection_of(data) == "state vector 'estimate': must be 3 finite float64"
+        assert self.rejection_of(data) == ("wrong-size", "arrays")
 
     def test_may_be_empty(self) -> None:
         assert decode_estimator_state(self.sent({}), 3) == {}
@@ -186,50 +185,51 @@ class TestEstimatorState:
         ids=lambda array: f"{array.dtype} {array.tolist()}",
     )
     def test_must_have_finite_float64_vectors_of_one_length(self, array: Any) -> None:
-        data = serialised({"estimate": np.ones(3), "shift": array})
+        data = serialized({"estimate": np.ones(3), "shift": array})
 
-        assert self.rejection_of(data) == "state vector 'shift': must be 3 finite float64"
+        code = "wrong-size" if np.isfinite(array).all() else "not-finite"
+        assert self.rejection_of(data) == (code, "arrays")
 
-    @pytest.mark.parametrize("data", [b"\xff", serialised(STATE)[:-1]])
+    @pytest.mark.parametrize("data", [b"\xff", serialized(STATE)[:-1]])
     def test_must_be_valid_protobuf(self, data: bytes) -> None:
-        assert self.rejection_of(data) == "bytes that are not a Dataset"
+        assert self.rejection_of(data) == ("invalid-value", "")
 
     def test_must_have_the_size_of_its_shape(self) -> None:
         array = pb.Array(name="shift", element_type=pb.ELEMENT_TYPE_FLOAT64, shape=[3])
 
-        message = self.rejection_of(pb.Dataset(arrays=[array]).SerializeToString())
+        error = self.rejection_of(pb.Dataset(arrays=[array]).SerializeToString())
 
-        assert message == "array 'shift' of shape (3,) in 0 bytes: does not fit"
+        assert error == ("wrong-size", "shape")
 
 
 class TestRejects:
-    def test_a_dataset_with_another_digest(self) -> None:
-        data = serialised({"a": np.ones(2)})
+    def test_a_dataset_with_a_different_digest(self) -> None:
+        data = serialized({"a": np.ones(2)})
 
-        with pytest.raises(MessageError, match=f"^a dataset with digest .*: must be {'00' * 32}$"):
+        with raises("mismatch", "dataset_sha256", MessageError):
             decode_dataset(data, bytes(32))
 
     def test_bytes_that_are_not_a_dataset(self) -> None:
-        with pytest.raises(MessageError, match=r"^bytes that are not a Dataset$"):
+        with raises("invalid-value", "", MessageError):
             decode_dataset(b"\xff", digest(b"\xff"))
 
     @pytest.mark.parametrize("element_type", [0, 5, 99])
     def test_an_unknown_element_type(self, element_type: int) -> None:
-        message = rejection_of(element_type=element_type)
+        error = rejection_of(element_type=element_type)
 
-        assert message == f"array 'a' of element type {element_type}: unknown"
+        assert error == ("invalid-value", "element_type")
 
     @pytest.mark.parametrize(
         ("shape", "size"),
         [([3], 16), ([2, 2], 16), ([2], 15), ([0], 16), ([], 16), ([2**63, 2**63], 0), ([2], 0)],
     )
     def test_a_shape_that_does_not_fit_the_data(self, shape: list[int], size: int) -> None:
-        message = rejection_of(shape=shape, data=bytes(size))
+        error = rejection_of(shape=shape, data=bytes(size))
 
-        assert message == f"array 'a' of shape {tuple(shape)} in {size} bytes: does not fit"
+        assert error == ("wrong-size", "shape")
 
     @pytest.mark.parametrize("shape", [[0, 2**63], [0, 2**64 - 1], [1] * 65 + [2]])
     def test_an_impossible_shape(self, shape: list[int]) -> None:
-        message = rejection_of(shape=shape, data=bytes(0 if 0 in shape else 16))
+        error = rejection_of(shape=shape, data=bytes(0 if 0 in shape else 16))
 
-        assert message.startswith("array 'a' of shape (")
+        assert error == ("wrong-size", "shape")

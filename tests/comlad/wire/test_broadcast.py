@@ -3,6 +3,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from reply_samples import round_to, sample_welcome
@@ -46,12 +47,12 @@ def decoded(round: pb.Round, count: int, dimension: int, **changes: Any) -> Assi
     return assignment
 
 
-def rejection_of(change: Any) -> str:
+def rejection_of(change: Any) -> tuple[str, str]:
     round = round_for(first_plan(small()), [4, 1])
     change(round)
     with pytest.raises(MessageError) as caught:
         decoded(round, 5, 6, devices=2)
-    return str(caught.value)
+    return caught.value.code, caught.value.key
 
 
 @settings(repeatable, max_examples=40)
@@ -130,9 +131,7 @@ class TestLastAccepted:
         with pytest.raises(MessageError) as caught:
             decoded(round, 5, 6, devices=2, estimator=Ef21())
 
-        assert (
-            str(caught.value) == f"last accepted {last_accepted}: must be 2 numbers of at most 300"
-        )
+        assert caught.value.key == "Round.last_accepted"
 
     @pytest.mark.parametrize("count", [0, 1, 3])
     def test_must_have_a_checksum_for_each_device(self, count: int) -> None:
@@ -142,13 +141,13 @@ class TestLastAccepted:
         with pytest.raises(MessageError) as caught:
             decoded(round, 5, 6, devices=2, estimator=Ef21())
 
-        assert str(caught.value) == f"{count} state checksums: must be 2"
+        assert caught.value.key == "Round.state_checksums"
 
     def test_is_rejected_with_a_short_message(self) -> None:
         round = round_for(self.PLAN, [0])
         round.last_accepted[:] = [1] * 10**5
 
-        with pytest.raises(MessageError, match=r"^last accepted \[1, 1, ") as caught:
+        with raises("wrong-size", "Round.last_accepted", MessageError) as caught:
             decoded(round, 5, 6, estimator=Ef21())
 
         assert len(str(caught.value)) < 200
@@ -256,33 +255,33 @@ class TestCountedBytes:
 
 class TestRejects:
     @pytest.mark.parametrize("size", [0, 40, 47, 49, 56])
-    def test_a_model_of_another_dimension(self, size: int) -> None:
-        message = rejection_of(lambda round: setattr(round, "model_float64", bytes(size)))
+    def test_a_model_of_a_different_dimension(self, size: int) -> None:
+        error = rejection_of(lambda round: setattr(round, "model_float64", bytes(size)))
 
-        assert message == f"a model of {size} bytes: must be 48"
+        assert error == ("wrong-size", "Round.model")
 
     @pytest.mark.parametrize("permutation", [b"", b"\0\1\2\3", b"\0\1\2\3\4\5"])
-    def test_a_permutation_of_another_length(self, permutation: bytes) -> None:
-        message = rejection_of(lambda round: setattr(round, "permutation", permutation))
+    def test_a_permutation_of_a_different_length(self, permutation: bytes) -> None:
+        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
 
-        assert message == f"a permutation of {len(permutation)} bytes: must be 5"
+        assert error == ("wrong-size", "Round.permutation")
 
     @pytest.mark.parametrize("permutation", [b"\0\1\2\3\3", b"\0\1\2\3\5", b"\0\1\2\3\xff"])
     def test_a_permutation_with_a_missing_subset(self, permutation: bytes) -> None:
-        message = rejection_of(lambda round: setattr(round, "permutation", permutation))
+        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
 
-        assert message == "a permutation without some subsets: must have each once"
+        assert error == ("invalid-value", "Round.permutation")
 
     @pytest.mark.parametrize("slots", [[1, 0], [0, 0], [2], [0, 1], [0, 1, 2]])
     def test_slots_that_are_not_some_of_the_devices(self, slots: list[int]) -> None:
-        message = rejection_of(lambda round: round.slots.extend(slots))
+        error = rejection_of(lambda round: round.slots.extend(slots))
 
-        assert message == f"slots {slots}: must be ascending, and some of 2"
+        assert error == ("invalid-value", "Round.slots")
 
-    def test_a_task_for_a_device_that_takes_no_part(self) -> None:
-        message = rejection_of(lambda round: round.slots.append(1))
+    def test_a_task_for_a_device_that_does_not_participate(self) -> None:
+        error = rejection_of(lambda round: round.slots.append(1))
 
-        assert message.endswith("must be 1, each below 5")
+        assert error == ("wrong-size", "Round.tasks")
 
     def test_a_second_model(self) -> None:
         plan = first_plan(small())
@@ -290,15 +289,14 @@ class TestRejects:
         message = round_to(Broadcast(plan, Downlink()), [4, 1])
         message = bytes([message[0], message[1] + len(own)]) + message[2:] + own
 
-        with pytest.raises(MessageError, match=r"^two models: must be one$"):
+        with raises("invalid-value", "Round.model", MessageError):
             RoundDecoder(sample_welcome(5, 6, 2)).decode(message)
 
     @pytest.mark.parametrize(
-        ("response", "found"),
-        [(pb.TrainResponse(), "no event"), (pb.TrainResponse(welcome=pb.Welcome()), "Welcome")],
+        "response", [pb.TrainResponse(), pb.TrainResponse(welcome=pb.Welcome())]
     )
-    def test_other_events(self, response: pb.TrainResponse, found: str) -> None:
-        with pytest.raises(MessageError, match=f"^{found} in the middle of a run$"):
+    def test_other_events(self, response: pb.TrainResponse) -> None:
+        with raises("unexpected", "event", MessageError):
             RoundDecoder(sample_welcome(5, 6, 2)).decode(response.SerializeToString())
 
     def test_a_message_that_was_cut_off(self) -> None:
@@ -312,22 +310,20 @@ class TestRejects:
         round = round_for(plan_of(65_537, 1), [0])
         round.permutation = round.permutation[:-4] + b"\xff\xff\xff\xff"
 
-        with pytest.raises(MessageError, match=r"^a permutation without some subsets"):
+        with raises("invalid-value", "Round.permutation", MessageError):
             decoded(round, 65_537, 1)
 
     @pytest.mark.parametrize("key", [bytes(1), bytes(15), bytes(16)])
     def test_an_unexpected_common_mask_key(self, key: bytes) -> None:
-        message = rejection_of(lambda round: setattr(round, "common_mask_key", key))
+        error = rejection_of(lambda round: setattr(round, "common_mask_key", key))
 
-        assert message == f"a common mask key of {len(key)} bytes: must be 0"
+        assert error == ("wrong-size", "Round.common_mask_key")
 
     @pytest.mark.parametrize("key", [b"", bytes(15), bytes(17)])
-    def test_a_common_mask_key_of_another_length(self, key: bytes) -> None:
+    def test_a_common_mask_key_of_a_different_length(self, key: bytes) -> None:
         round = round_for(plan_of(5, 6, key=key), [0])
 
-        with pytest.raises(
-            MessageError, match=rf"^a common mask key of {len(key)} bytes: must be 16$"
-        ):
+        with raises("wrong-size", "Round.common_mask_key", MessageError):
             decoded(round, 5, 6, compressor=COMMON)
 
     @pytest.mark.parametrize("tasks", [[], [1], [1, 2, 3], [1, 5], [2**32 - 1, 0]])
@@ -336,7 +332,8 @@ class TestRejects:
             del round.tasks[:]
             round.tasks.extend(tasks)
 
-        assert rejection_of(change) == f"tasks {tasks}: must be 2, each below 5"
+        code = "invalid-value" if len(tasks) == 2 else "wrong-size"
+        assert rejection_of(change) == (code, "Round.tasks")
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,11 @@ from typing import Any
 
 import psutil
 import pytest
+from expected_errors import raises
 from samples import fresh_rng
 
 from comlad.compression import Buffer
-from comlad.errors import MessageError, Status
+from comlad.errors import ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import MIN_CHUNK_BYTES, Assembly
 from comlad.wire._pieces import CHUNK_BYTES, MAX_MESSAGE_BYTES, chunk_size, split_message
@@ -73,23 +74,23 @@ MIDDLE = bytes(MIN_CHUNK_BYTES)
 
 
 @pytest.mark.parametrize(
-    ("bad", "complaint"),
+    ("bad", "code", "key"),
     [
-        (chunk(len(MIDDLE), MIDDLE, plan_id=1), f"a chunk of plan 1: must be of {PLAN}"),
-        (chunk(0, MIDDLE), "a chunk at offset 0: must be at 16384"),
-        (chunk(len(MIDDLE) + 1, MIDDLE), "a chunk at offset 16385: must be at 16384"),
-        (chunk(2**64 - 1, MIDDLE), "a chunk at offset 18446744073709551615: must be at 16384"),
-        (chunk(len(MIDDLE), b""), "a chunk of 0 bytes: must be at least 16384"),
-        (chunk(len(MIDDLE), b"x"), "a chunk of 1 bytes: must be at least 16384"),
-        (chunk(len(MIDDLE), b"", last=True), "a chunk of 0 bytes: must be at least 1"),
-        (chunk(len(MIDDLE), MIDDLE * 2), "chunks of 49152 bytes: must be at most 40000 in all"),
+        (chunk(len(MIDDLE), MIDDLE, plan_id=1), "unexpected", "plan_id"),
+        (chunk(0, MIDDLE), "unexpected", "offset"),
+        (chunk(len(MIDDLE) + 1, MIDDLE), "unexpected", "offset"),
+        (chunk(2**64 - 1, MIDDLE), "unexpected", "offset"),
+        (chunk(len(MIDDLE), b""), "wrong-size", "data"),
+        (chunk(len(MIDDLE), b"x"), "wrong-size", "data"),
+        (chunk(len(MIDDLE), b"", last=True), "wrong-size", "data"),
+        (chunk(len(MIDDLE), MIDDLE * 2), "wrong-size", ""),
     ],
 )  # fmt: skip
-def test_rejects_a_wrong_next_chunk(bad: pb.Chunk, complaint: str) -> None:
+def test_rejects_a_wrong_next_chunk(bad: pb.Chunk, code: ErrorCode, key: str) -> None:
     assembly = Assembly(PLAN, 40_000)
     assembly.add(chunk(0, MIDDLE))
 
-    with pytest.raises(MessageError, match=complaint):
+    with raises(code, key, MessageError):
         assembly.add(bad)
 
 

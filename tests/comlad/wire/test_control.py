@@ -1,11 +1,12 @@
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import pytest
-from samples import first_plan, small
+from expected_errors import raises
+from samples import first_plan, replies_to, small
 
 from comlad.config import Identity, parse_identity
-from comlad.engine import LastAccepted, Replies
+from comlad.engine import LastAccepted
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -36,8 +37,10 @@ class TestJoin:
     def test_must_have_the_version_of_the_server(self, version: int, older: str) -> None:
         request = pb.TrainRequest(join=pb.Join(device_ids=[0], protocol=version))
 
-        with pytest.raises(MessageError, match=f"version {version} .* server 1: .* the {older}$"):
+        with raises("mismatch", "protocol", MessageError) as caught:
             parse_join(request, 5)
+
+        assert f"update the {older}" in str(caught.value)
 
     @pytest.mark.parametrize("devices", [(0,), (4,), (3, 0, 1), (4, 3, 2, 1, 0)])
     def test_has_the_devices_by_slot(self, devices: tuple[int, ...]) -> None:
@@ -49,14 +52,14 @@ class TestJoin:
     def test_must_have_existing_devices(self, device: int) -> None:
         error = rejection_of([1, device])
 
-        assert str(error) == f"join of device {device}: must be one of 0 to 4"
+        assert (error.code, error.key) == ("unknown-name", "device_ids")
         assert error.status is Status.NOT_FOUND
 
     @pytest.mark.parametrize("devices", [[], [1, 1], [0, 1, 2, 0]])
     def test_must_have_distinct_devices(self, devices: list[int]) -> None:
         error = rejection_of(devices)
 
-        assert str(error) == f"join of {len(devices)} devices: must be one or more, each once"
+        assert (error.code, error.key) == ("invalid-value", "device_ids")
         assert error.status is Status.INVALID_ARGUMENT
 
     @pytest.mark.parametrize(
@@ -71,32 +74,27 @@ class TestJoin:
         assert parse_join(request, 5, Identity.of_devices([0, 2, 3])) == devices
 
     @pytest.mark.parametrize("asked", [[1], [0, 1], [2**32 - 1]])
-    def test_must_not_have_devices_of_another_certificate(self, asked: list[int]) -> None:
+    def test_must_not_have_devices_of_a_different_certificate(self, asked: list[int]) -> None:
         request = parse_request(encode_join(asked), MAX_JOIN_BYTES)
 
         with pytest.raises(MessageError) as caught:
             parse_join(request, 5, Identity.of_devices([0, 2, 3]))
 
-        assert str(caught.value) == (
-            f"join of device {asked[-1]} with the certificate of devices 0,2-3: "
-            "must be of a device that the certificate names"
-        )
+        assert f"device {asked[-1]} " in str(caught.value)
         assert caught.value.status is Status.PERMISSION_DENIED
 
     def test_rejects_a_certificate_of_a_billion_devices_without_listing_them(self) -> None:
         request = parse_request(encode_join([]), MAX_JOIN_BYTES)
 
-        with pytest.raises(
-            MessageError, match=r"^join of device 999999999: must be one of 0 to 4$"
-        ):
+        with raises("unknown-name", "device_ids", MessageError):
             parse_join(request, 5, parse_identity("urn:comlad:devices:0-999999999"))
 
     @pytest.mark.parametrize("data", [b"", encode_ready()])
     def test_must_be_the_first_message(self, data: bytes) -> None:
-        with pytest.raises(MessageError, match=r"a stream: must be Join$") as caught:
+        with raises("unexpected", "event", MessageError) as caught:
             parse_join(parse_request(data, 100), 5)
 
-        assert caught.value.status is Status.NOT_FOUND
+        assert cast("MessageError", caught.value).status is Status.NOT_FOUND
 
     def test_may_have_many_devices(self) -> None:
         devices = range(300_000)
@@ -115,34 +113,35 @@ class TestReady:
         assert parse_ready(encode_ready(samples), 2, needs_samples=False).samples == samples
 
     @pytest.mark.parametrize(
-        ("counts", "needed", "reason"),
+        ("counts", "needed", "code", "key"),
         [
-            ({}, True, "0 numbers as Ready.samples: must be 2, one for each device"),
-            ({"samples": [5]}, False, "1 numbers as Ready.samples: must be 2, one for each device"),
-            ({"samples": [5, 0]}, False, "Ready.samples = 0 in slot 1: must be 1 to 2^53"),
-            ({"samples": [2**53 + 1, 5]}, False, f"Ready.samples = {2**53 + 1} in slot 0: must be"),
-            ({"held_out": [1, 1]}, False, "0 numbers as Ready.samples: must be 2, one for each"),
+            ({}, True, "wrong-size", "Ready.samples"),
+            ({"samples": [5]}, False, "wrong-size", "Ready.samples"),
+            ({"samples": [5, 0]}, False, "invalid-value", "Ready.samples"),
+            ({"samples": [2**53 + 1, 5]}, False, "invalid-value", "Ready.samples"),
+            ({"held_out": [1, 1]}, False, "wrong-size", "Ready.samples"),
             (
                 {"samples": [5, 5], "held_out": [0, 1]},
                 True,
-                "Ready.held_out = 0 in slot 0: must be",
+                "invalid-value",
+                "Ready.held_out",
             ),
         ],
     )
     def test_must_not_have_impossible_numbers(
-        self, counts: dict[str, Any], needed: bool, reason: str
+        self, counts: dict[str, Any], needed: bool, code: str, key: str
     ) -> None:
         with pytest.raises(MessageError) as caught:
             parse_ready(encode_ready(**counts), 2, needs_samples=needed)
 
-        assert str(caught.value).startswith(reason)
+        assert (caught.value.code, caught.value.key) == (code, key)
 
     @pytest.mark.parametrize("data", [b"", encode_join([1])])
     def test_must_be_the_second_message(self, data: bytes) -> None:
-        with pytest.raises(MessageError, match=r"after Join: must be Ready$") as caught:
+        with raises("unexpected", "event", MessageError) as caught:
             parse_ready(data, 1, needs_samples=False)
 
-        assert caught.value.status is Status.FAILED_PRECONDITION
+        assert cast("MessageError", caught.value).status is Status.FAILED_PRECONDITION
 
 
 class TestRequest:
@@ -150,7 +149,7 @@ class TestRequest:
         with pytest.raises(MessageError) as caught:
             parse_request(b"\xff" * 11, 10)
 
-        assert str(caught.value) == "a message of 11 bytes: must be at most 10"
+        assert caught.value.code == "wrong-size"
         assert caught.value.status is Status.RESOURCE_EXHAUSTED
 
     def test_may_have_the_size_of_its_limit(self) -> None:
@@ -160,13 +159,13 @@ class TestRequest:
 
     @pytest.mark.parametrize("data", [b"\xff", encode_join([1, 2])[:-1], b"\x0a\xff"])
     def test_must_be_valid_protobuf(self, data: bytes) -> None:
-        with pytest.raises(MessageError, match=r"^bytes that are not a TrainRequest$"):
+        with raises("invalid-value", "", MessageError):
             parse_request(data, 100)
 
 
 class TestResponse:
     def test_must_be_valid_protobuf(self) -> None:
-        with pytest.raises(MessageError, match=r"^bytes that are not a TrainResponse$"):
+        with raises("invalid-value", "", MessageError):
             parse_response(encode_finished(300)[:-1])
 
     def test_has_the_number_of_rounds(self) -> None:
@@ -192,8 +191,8 @@ class TestSizeLimits:
         prepared = small()
 
         # One byte of indices, four float32, and framing.
-        assert reply_bound(prepared, 1) == 17 + 2 * 64
-        assert reply_bound(prepared, 3) == 3 * (17 + 64) + 64
+        assert reply_bound(prepared.method, 1) == 17 + 2 * 64
+        assert reply_bound(prepared.method, 3) == 3 * (17 + 64) + 64
 
     def test_admit_a_reply_of_all_devices(self) -> None:
         prepared = small(
@@ -202,24 +201,26 @@ class TestSizeLimits:
             compressor={"kind": "identity"},
         )
 
-        assert transport_bound(prepared) == reply_bound(prepared, 50) > MAX_JOIN_BYTES
+        assert transport_bound(prepared.method) == reply_bound(prepared.method, 50) > MAX_JOIN_BYTES
 
     def test_admit_no_message_that_must_be_sent_in_chunks(self) -> None:
         prepared = small(
             problem={"kind": "quadratic", "dimension": 10**6}, compressor={"kind": "identity"}
         )
 
-        assert transport_bound(prepared) == MAX_MESSAGE_BYTES < reply_bound(prepared, 1)
+        assert (
+            transport_bound(prepared.method) == MAX_MESSAGE_BYTES < reply_bound(prepared.method, 1)
+        )
 
     def test_admit_a_join_of_all_devices(self) -> None:
         for count in (5, 3000):
             prepared = small(f"devices.count={count}")
 
             join = encode_join([2**32 - 1] * count)
-            assert len(join) < transport_bound(prepared) < MAX_JOIN_BYTES
+            assert len(join) < transport_bound(prepared.method) < MAX_JOIN_BYTES
 
     def test_admit_slightly_larger_messages_so_that_they_are_rejected_with_a_reason(self) -> None:
-        assert reply_bound(small(), 5) < transport_bound(small()) == 2**16
+        assert reply_bound(small().method, 5) < transport_bound(small().method) == 2**16
 
 
 class TestSizeLimitOfAPlan:
@@ -232,8 +233,8 @@ class TestSizeLimitOfAPlan:
             problem={"kind": "quadratic", "dimension": 1000},
         )
         plan = replace(first_plan(prepared), **changes)
-        bound = plan_bound(Replies(prepared, plan), devices)
-        assert bound <= reply_bound(prepared, len(devices))
+        bound = plan_bound(replies_to(prepared, plan), devices)
+        assert bound <= reply_bound(prepared.method, len(devices))
         return bound
 
     def test_is_large_in_a_full_round(self) -> None:
@@ -256,8 +257,8 @@ class TestSizeLimitOfAPlan:
         )
 
 
-def test_rejects_a_fingerprint_that_is_no_sha256() -> None:
+def test_rejects_a_fingerprint_that_is_not_a_sha256() -> None:
     data = pb.TrainRequest(ready=pb.Ready(arithmetic_sha256=bytes(5))).SerializeToString()
 
-    with pytest.raises(MessageError, match=r"5 bytes as Ready\.arithmetic_sha256: must be 32"):
+    with raises("wrong-size", "Ready.arithmetic_sha256", MessageError):
         parse_ready(data, 1, needs_samples=False)

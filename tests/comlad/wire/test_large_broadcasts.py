@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from reply_samples import messages_to, round_to, sample_welcome
 from samples import fresh_rng
 
@@ -171,19 +172,17 @@ class TestDownload:
         assert parse_response(received or b"").round.plan_id == 2
 
     def test_rejects_a_round_that_is_too_large(self) -> None:
-        with pytest.raises(MessageError, match=f"must be at most {8 * Q - 1} in all"):
+        with raises("wrong-size", "", MessageError):
             downloaded(sent(plan_of()), 8 * Q - 1)
 
     def test_rejects_a_round_without_its_first_chunk(self) -> None:
-        with pytest.raises(MessageError, match=f"a chunk at offset {CHUNK}: must be at 0"):
+        with raises("unexpected", "offset", MessageError):
             downloaded(sent(plan_of())[1:])
 
     def test_rejects_a_round_with_a_missing_chunk(self) -> None:
         first, _, *rest = sent(plan_of())
 
-        with pytest.raises(
-            MessageError, match=f"a chunk at offset {2 * CHUNK}: must be at {CHUNK}"
-        ):
+        with raises("unexpected", "offset", MessageError):
             downloaded([first, *rest])
 
 

@@ -82,7 +82,7 @@ def test_sends_a_zero_that_changed_its_sign() -> None:
 
 
 @pytest.mark.parametrize("last_sent", [None, 0, 2])
-def test_sends_the_full_model_to_streams_with_another_one(last_sent: int | None) -> None:
+def test_sends_the_full_model_to_streams_with_a_different_one(last_sent: int | None) -> None:
     broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
 
     data = round_to(broadcast, [4, 1], last_sent)
@@ -133,40 +133,40 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
 
 
 class TestRejects:
-    def rejection_of(self, change: Any, base: RoundPlan | None = None) -> str:
+    def rejection_of(self, change: Any, base: RoundPlan | None = None) -> tuple[str, str]:
         broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
         response = pb.TrainResponse.FromString(round_to(broadcast, [4, 1], last_sent=1))
         change(response.round)
         with pytest.raises(MessageError) as caught:
             decoded(response.SerializeToString(), 1000, base)
-        return str(caught.value)
+        return caught.value.code, caught.value.key
 
-    def test_a_change_of_another_model(self) -> None:
+    def test_a_change_of_a_different_model(self) -> None:
         for base in (None, plan_with(BEFORE, 3)):
-            message = self.rejection_of(lambda round: None, base)
-            assert message == "a change of the model of plan 1: must be of the plan received before"
+            error = self.rejection_of(lambda round: None, base)
+            assert error == ("invalid-value", "Round.model_change")
 
     @pytest.mark.parametrize(
-        ("size", "reason"),
+        ("size", "key"),
         [
-            (31, "must be at most 1000 whole"),
-            (8008, "must be at most 1000 whole"),
-            (40, "must be 5"),
+            (31, "Round.model_change"),
+            (8008, "Round.model_change"),
+            (40, "indices"),
         ],
     )
-    def test_a_change_with_another_number_of_values(self, size: int, reason: str) -> None:
+    def test_a_change_with_a_different_number_of_values(self, size: int, key: str) -> None:
         def change(round: pb.Round) -> None:
             round.model_change.float64 = bytes(size)
 
-        assert reason in self.rejection_of(change, plan_with(BEFORE, 1))
+        assert self.rejection_of(change, plan_with(BEFORE, 1))[1] == key
 
     @pytest.mark.parametrize("size", [0, 3996, 8000])
-    def test_a_float32_model_of_another_length(self, size: int) -> None:
-        message = self.rejection_of(lambda round: setattr(round, "model_float32", bytes(size)))
+    def test_a_float32_model_of_a_different_length(self, size: int) -> None:
+        error = self.rejection_of(lambda round: setattr(round, "model_float32", bytes(size)))
 
-        assert message == f"a model of {size} bytes: must be 4000"
+        assert error == ("wrong-size", "Round.model")
 
     def test_a_round_without_a_model(self) -> None:
-        message = self.rejection_of(lambda round: round.ClearField("model_change"))
+        error = self.rejection_of(lambda round: round.ClearField("model_change"))
 
-        assert message == "a model of 0 bytes: must be 8000"
+        assert error == ("wrong-size", "Round.model")

@@ -5,10 +5,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from reply_samples import round_to, welcome_to
-from samples import config_error, small, tables
+from samples import config_error, initial_state, small, tables
 
-from comlad.engine import Assignment, ServerState, initial_state, plan_round
+from comlad.engine import Assignment, ServerState, plan_round
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
 from comlad.session import Simulation, simulate
@@ -16,7 +17,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, ModelCopy, RoundDecoder, parse_response
 
 Q = 512
-DENSE, TURNS, TOP_K = (
+DENSE, ROUND_ROBIN, TOP_K = (
     {"kind": "identity"},
     *({"kind": k, "keep": 8} for k in ("round-robin", "top-k")),
 )
@@ -47,14 +48,19 @@ class Device:
         self.decoder = RoundDecoder(welcome, copy=self.copy)
 
     def message(self, state: ServerState) -> bytes:
-        plan, downlink = plan_round(self._prepared, state), self._prepared.experiment.downlink
+        plan, downlink = (
+            plan_round(self._prepared.method, state),
+            self._prepared.experiment.downlink,
+        )
         return round_to(Broadcast(plan, downlink), (0,), self.copy.id)
 
     def receive(self, state: ServerState) -> pb.Round:
         """Assert that the device gets the server's w; returns the message."""
         assignment = self.decoder.decode(data := self.message(state))
         assert isinstance(assignment, Assignment)
-        assert assignment.model.tobytes() == plan_round(self._prepared, state).model.tobytes()
+        assert (
+            assignment.model.tobytes() == plan_round(self._prepared.method, state).model.tobytes()
+        )
         assignment.model.flags.writeable = False  # an estimator may keep it
         return parse_response(data).round
 
@@ -64,11 +70,11 @@ class Device:
     [
         (DENSE, "downlink.bits=1", [Q], False),
         (DENSE, "downlink.keep=9", [9], True),
-        (TURNS, "downlink.bits=16", [8], False),
-        (TURNS, "downlink.keep=9", [9], True),
+        (ROUND_ROBIN, "downlink.bits=16", [8], False),
+        (ROUND_ROBIN, "downlink.keep=9", [9], True),
         (TOP_K, "downlink.bits=32", range(8, 41), True),
         (TOP_K, "compressor.keep=0.5", [Q], False),
-        (TURNS, "step.momentum=0.9", [16, 24], True),
+        (ROUND_ROBIN, "step.momentum=0.9", [16, 24], True),
     ],
 )
 def test_sends_the_updates_of_the_rounds_that_a_device_lacks(
@@ -117,7 +123,7 @@ def test_the_devices_model_stays_finite() -> None:
     assert Device(prepared).receive(states(prepared)[-1]).model_updates.updates
 
 
-@pytest.mark.parametrize("compressor", [DENSE, TURNS, TOP_K])
+@pytest.mark.parametrize("compressor", [DENSE, ROUND_ROBIN, TOP_K])
 def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
     first = Simulation(prepared := run(compressor))
     first.record(first.run_round())
@@ -130,31 +136,31 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("field", "value", "reason"),
+    ("field", "value", "code", "key"),
     [
-        ("count", 2**32 - 1, "must be 1 to 512"),
-        ("mask_key", b"", "8 values: must be 512"),
-        ("mask_key", b"1", "1 bytes: must be 16"),
-        ("indices", b"1", "16 bytes: must be 0"),
-        ("values", b"\x7f" * 6, "must be finite"),
-        ("values", bytes(6), "a model with the checksum"),
+        ("count", 2**32 - 1, "invalid-value", "count"),
+        ("mask_key", b"", "wrong-size", "values"),
+        ("mask_key", b"1", "wrong-size", "ModelUpdate.mask_key"),
+        ("indices", b"1", "wrong-size", "ModelUpdate.mask_key"),
+        ("values", b"\x7f" * 6, "not-finite", "values"),
+        ("values", bytes(6), "mismatch", "crc32"),
     ],
 )
-def test_refuses_a_wrong_update(field: str, value: Any, reason: str) -> None:
-    device = Device(prepared := run(TURNS))
+def test_rejects_a_wrong_update(field: str, value: Any, code: Any, key: str) -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
     response = parse_response(device.message(states(prepared)[1]))
     setattr(response.round.model_updates.updates[0], field, value)
 
-    with pytest.raises(MessageError, match=reason):
+    with raises(code, key, MessageError):
         device.decoder.decode(response.SerializeToString())
 
 
-def test_refuses_updates_of_another_model() -> None:
+def test_rejects_updates_of_a_different_model() -> None:
     prepared = run(DENSE)
     welcome = replace(welcome_to(prepared, (0,)), initial_key=b"")
     decoder = RoundDecoder(welcome, copy=ModelCopy(welcome, prepared.objective))
 
-    with pytest.raises(MessageError, match=r"must be of 0$"):
+    with raises("mismatch", "base_id", MessageError):
         decoder.decode(Device(prepared).message(initial_state(prepared)))
 
 
@@ -167,5 +173,5 @@ def test_refuses_updates_of_another_model() -> None:
         ({"bits": 2, "dtype": "float16"}, "dtype = 'float16': must be left out"),
     ],
 )
-def test_refuses_keys_that_do_not_fit(downlink: dict[str, Any], message: str) -> None:
+def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], message: str) -> None:
     assert config_error(tables(downlink=downlink)).startswith(f"[downlink] {message}")

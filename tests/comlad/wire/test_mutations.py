@@ -68,7 +68,7 @@ def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
 
     inbox.receive(stream, data)
 
-    assert inbox.replies.accepted == []
+    assert sorted(inbox.replies.cohort.accepted) == []
     assert counted.total(Direction.UP, Layer.MESSAGE) == len(data)
 
 

@@ -2,8 +2,9 @@ import math
 from typing import Any
 
 import pytest
+from expected_errors import raises
 
-from comlad.errors import MessageError
+from comlad.errors import ErrorCode, MessageError
 from comlad.runs import ClaimedMetrics
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join, encode_report, is_report, parse_report
@@ -31,34 +32,34 @@ GOOD = {"slot": 1, "loss": 0.5, "accuracy": 0.5}
 
 
 @pytest.mark.parametrize(
-    ("data", "reason"),
+    ("data", "code", "key"),
     [
-        (message(15, GOOD), "a Report on round 15: must be a multiple of 10"),
-        (message(), "a Report with 0 parts: must have one or more, each for another of 2 slots"),
+        (message(15, GOOD), "invalid-value", "round"),
+        (message(), "invalid-value", "parts"),
         (
             message(20, {"slot": 2}),
-            "a Report with 1 parts: must have one or more, each for another of 2 slots",
+            "invalid-value",
+            "parts",
         ),
         (
             message(20, GOOD, GOOD),
-            "a Report with 2 parts: must have one or more, each for another of 2 slots",
+            "invalid-value",
+            "parts",
         ),
-        (message(20, GOOD | {"loss": math.nan}), "a loss of nan: must be finite, or left out"),
-        (message(20, GOOD | {"loss": -math.inf}), "a loss of -inf: must be finite, or left out"),
-        (message(20, GOOD | {"accuracy": 93.0}), "an accuracy of 93.0: must be from 0 to 1"),
-        (message(20, GOOD | {"accuracy": math.nan}), "an accuracy of nan: must be from 0 to 1"),
-        (message(20, *[GOOD] * 1000), "a message of 22006 bytes: must be at most 120"),
-        (message(20, GOOD) + encode_join([1]), "a message that begins with a Report: must be one"),
-        (message(20, GOOD)[:-1], "bytes that are not a TrainRequest"),
+        (message(20, GOOD | {"loss": math.nan}), "not-finite", "loss"),
+        (message(20, GOOD | {"loss": -math.inf}), "not-finite", "loss"),
+        (message(20, GOOD | {"accuracy": 93.0}), "invalid-value", "accuracy"),
+        (message(20, GOOD | {"accuracy": math.nan}), "invalid-value", "accuracy"),
+        (message(20, *[GOOD] * 1000), "wrong-size", ""),
+        (message(20, GOOD) + encode_join([1]), "invalid-value", "event"),
+        (message(20, GOOD)[:-1], "invalid-value", ""),
     ],
 )
-def test_is_rejected_with_the_reason(data: bytes, reason: str) -> None:
+def test_rejects_an_invalid_report(data: bytes, code: ErrorCode, key: str) -> None:
     assert is_report(data)
 
-    with pytest.raises(MessageError) as caught:
+    with raises(code, key, MessageError):
         parse_report(data, (4, 0), 10)
-
-    assert str(caught.value) == reason
 
 
 def test_of_many_devices_is_not_too_large() -> None:

@@ -25,8 +25,8 @@ def test_leaves_such_a_device_missing() -> None:
     rejections = inbox.receive((4, 0, 2), reply_to(plan, [None, GOOD, None]))
 
     assert rejections == []
-    assert inbox.replies.missing() == [1, 2, 3, 4]
-    assert not inbox.replies.rejected
+    assert sorted(inbox.replies.cohort.missing) == [1, 2, 3, 4]
+    assert not inbox.replies.cohort.rejected
 
 
 def test_writes_and_counts_random_replies_as_protobuf_does() -> None:

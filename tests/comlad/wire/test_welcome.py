@@ -5,11 +5,12 @@ from typing import Any, ClassVar, cast
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import dense, first_plan, payloads_for, small
 
 from comlad.attacks import ATTACKS
 from comlad.config import loaded_function
-from comlad.engine import DeviceGroup, Secrets, device_messages, local_group
+from comlad.engine import DeviceGroup, Secrets, device_messages
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared
@@ -25,19 +26,17 @@ def message(prepared: Prepared, devices: tuple[int, ...]) -> pb.Welcome:
     return pb.TrainResponse.FromString(data).welcome
 
 
-def rejection_of(change: Any, joined: tuple[int, ...] = ()) -> str:
+def rejection_of(change: Any, joined: tuple[int, ...] = ()) -> tuple[str, str]:
     welcome = message(small(), (4, 1))
     change(welcome)
     with pytest.raises(MessageError) as caught:
         decode_welcome(welcome, joined)
-    return str(caught.value)
+    assert len(str(caught.value)) < 500
+    return caught.value.code, caught.value.key
 
 
 def test_must_have_the_version_of_the_device() -> None:
-    assert rejection_of(lambda welcome: welcome.ClearField("protocol")) == (
-        "the device has version 1 of the protocol and the server 0: must be the same; "
-        "update the server"
-    )
+    assert rejection_of(lambda welcome: welcome.ClearField("protocol")) == ("mismatch", "protocol")
 
 
 def test_must_have_no_unknown_field_at_any_depth() -> None:
@@ -79,7 +78,7 @@ def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
     assert welcome.coding.kind == "my_code.py:MyCode"
     assert str(tmp_path).encode() not in welcome.SerializeToString()
     assert decode_welcome(welcome, code=(tmp_path,)).coding == prepared.experiment.coding
-    with pytest.raises(ConfigError, match=r"^--code is missing"):
+    with pytest.raises(ConfigError, match="--code"):
         decode_welcome(welcome)
 
 
@@ -187,7 +186,7 @@ def test_gives_a_group_with_an_attack() -> None:
     plan = first_plan(prepared)
 
     group = welcome.group(
-        prepared.data.train, local_group(prepared).attack, Secrets.of(prepared.experiment)
+        prepared.data.train, prepared.experiment.attack, Secrets.of(prepared.experiment)
     )
 
     (payload,), _ = device_messages(group, plan.assignment_for([1]), {})
@@ -199,44 +198,44 @@ def test_gives_a_group_with_an_attack() -> None:
 class TestRejects:
     @pytest.mark.parametrize("joined", [(1, 4), (4,), (4, 1, 0)])
     def test_devices_that_did_not_join(self, joined: tuple[int, ...]) -> None:
-        message = rejection_of(lambda _: None, joined)
+        error = rejection_of(lambda _: None, joined)
 
-        assert message == "a Welcome for other devices: must be for those in Join"
+        assert error == ("mismatch", "Welcome.device_ids")
 
     @pytest.mark.parametrize("devices", [[], [4, 4], [4, 5]])
     def test_impossible_devices(self, devices: list[int]) -> None:
         def change(welcome: pb.Welcome) -> None:
             welcome.device_ids[:] = devices
 
-        message = rejection_of(change)
+        error = rejection_of(change)
 
-        assert message == f"a Welcome for {len(devices)} devices: must be one or more, each once"
+        assert error == ("invalid-value", "Welcome.device_ids")
 
     @pytest.mark.parametrize("devices", [[4], [4, 1, 0]])
-    def test_keys_for_another_number_of_devices(self, devices: list[int]) -> None:
+    def test_keys_for_a_different_number_of_devices(self, devices: list[int]) -> None:
         def change(welcome: pb.Welcome) -> None:
             welcome.device_ids[:] = devices
 
-        message = rejection_of(change)
+        error = rejection_of(change)
 
-        assert message == f"2 device keys: must be {len(devices)} of 16 bytes"
+        assert error == ("wrong-size", "Welcome.device_keys")
 
     def test_short_keys(self) -> None:
         def shorten(welcome: pb.Welcome) -> None:
             welcome.device_keys[1] = bytes(15)
 
-        assert rejection_of(shorten) == "2 device keys: must be 2 of 16 bytes"
+        assert rejection_of(shorten) == ("wrong-size", "Welcome.device_keys")
 
     @pytest.mark.parametrize("part", ["problem", "coding", "estimator"])
     def test_an_unknown_part(self, part: str) -> None:
-        message = rejection_of(lambda welcome: setattr(getattr(welcome, part), "kind", "newer"))
+        error = rejection_of(lambda welcome: setattr(getattr(welcome, part), "kind", "newer"))
 
-        assert message.startswith(f"the server's {part}s, 'newer': unknown {part} 'newer'")
+        assert error == ("unknown-name", f"{part}s")
 
     def test_an_unknown_compressor(self) -> None:
-        message = rejection_of(lambda welcome: setattr(welcome.compressors[0], "kind", "newer"))
+        error = rejection_of(lambda welcome: setattr(welcome.compressors[0], "kind", "newer"))
 
-        assert message.startswith("the server's compressors, 'newer': unknown compressor")
+        assert error == ("unknown-name", "compressors")
 
     @pytest.mark.parametrize("kinds", [[], ["terngrad", "terngrad"], ["top-k"] * 3])
     def test_compressors_that_cannot_be_combined(self, kinds: list[str]) -> None:
@@ -246,27 +245,26 @@ class TestRejects:
                 parameters = '{"keep": 2}' if kind == "top-k" else "{}"
                 welcome.compressors.add(kind=kind, parameters=parameters)
 
-        assert rejection_of(change).startswith("the server's compressors: [[compressor]] ")
+        assert rejection_of(change)[1] == "compressors"
 
     @pytest.mark.parametrize(
-        ("parameters", "reason"),
+        ("parameters", "code"),
         [
-            ("", "Expecting value"),
-            ("{", "Expecting property name"),
-            ("[]", "parameters '[]': must be a JSON object"),
-            ("3", "parameters '3': must be a JSON object"),
-            ('{"load": 0}', "(kind 'cyclic') load = 0: must be at least 1"),
-            ('{"load": true}', "(kind 'cyclic') load = True: must be a whole number"),
-            ('{"lod": 1}', "(kind 'cyclic') unknown key 'lod'"),
-            ("[" * 10**5, "maximum recursion depth exceeded"),
-            ('{"load": ' + "9" * 5000 + "}", "Exceeds the limit"),
+            ("", "invalid-value"),
+            ("{", "invalid-value"),
+            ("[]", "invalid-value"),
+            ("3", "invalid-value"),
+            ('{"load": 0}', "invalid-value"),
+            ('{"load": true}', "wrong-type"),
+            ('{"lod": 1}', "unknown-name"),
+            ("[" * 10**5, "invalid-value"),
+            ('{"load": ' + "9" * 5000 + "}", "invalid-value"),
         ],
     )
-    def test_invalid_parameters(self, parameters: str, reason: str) -> None:
-        message = rejection_of(lambda welcome: setattr(welcome.coding, "parameters", parameters))
+    def test_invalid_parameters(self, parameters: str, code: str) -> None:
+        error = rejection_of(lambda welcome: setattr(welcome.coding, "parameters", parameters))
 
-        assert reason in message
-        assert len(message) < 500
+        assert error == (code, "codings")
 
     @pytest.mark.parametrize(
         "arrays",
@@ -275,14 +273,14 @@ class TestRejects:
     def test_a_dataset_that_does_not_fit_the_problem(self, arrays: dict[str, Any]) -> None:
         welcome = decode_welcome(message(small(), (1,)))
 
-        with pytest.raises(MessageError, match=r"^a dataset that does not fit the problem: "):
+        with raises("mismatch", "dataset", MessageError):
             welcome.group(arrays)
 
-    def test_a_dataset_of_another_dimension(self) -> None:
+    def test_a_dataset_of_a_different_dimension(self) -> None:
         welcome = decode_welcome(message(small(), (1,)))
         wider = LinearRegression(dimension=7).load(5, 0).train
 
-        with pytest.raises(MessageError, match=r"^a dataset for dimension 7: must be 6$"):
+        with raises("mismatch", "Welcome.dimension", MessageError):
             welcome.group(wider)
 
 
@@ -302,7 +300,7 @@ def test_has_local_steps_with_the_learning_rate_of_the_server() -> None:
     assert not message(small(), (4,)).HasField("local_steps")
 
     welcome.local_steps.learning_rate = -1
-    with pytest.raises(MessageError, match=r"^the server's local steps: learning_rate = -1"):
+    with raises("invalid-value", "local steps", MessageError):
         decode_welcome(welcome)
 
 
@@ -329,14 +327,14 @@ class TestBatch:
         welcome = decode_welcome(message(prepared, (4,)))
 
         assert prepared.data.train["sizes"].max() == 4
-        assert welcome.batch is local_group(prepared).batch is None
+        assert welcome.batch is prepared.device_group().batch is None
 
     def test_is_rejected_for_a_problem_without_samples(self) -> None:
         prepared = small(problem={"kind": "quadratic", "dimension": 6})
         welcome = message(prepared, (4,))
         welcome.batch = 3
 
-        with pytest.raises(MessageError, match=r"^batch 3 of a problem without samples in each"):
+        with raises("mismatch", "Welcome.batch", MessageError):
             decode_welcome(welcome).group(prepared.data.train)
 
     def test_is_rejected_for_an_empty_subset(self) -> None:
@@ -344,7 +342,7 @@ class TestBatch:
         train = {**prepared.data.train, "sizes": np.array([8, 0, 4, 4, 4])}
         welcome = decode_welcome(message(prepared, (4,)))
 
-        with pytest.raises(MessageError, match=r"^batch 3 of a problem without samples in each"):
+        with raises("mismatch", "Welcome.batch", MessageError):
             welcome.group(train)
 
 
@@ -384,7 +382,7 @@ class TestDataOfSomeSubsets:
     def test_is_completed_for_omniscient_attacks(self) -> None:
         assert sizes(self.group("ipm")) == [1, 1, 1, 1, 1]
 
-    def test_is_completed_when_another_attack_needs_it(self) -> None:
+    def test_is_completed_when_a_different_attack_needs_it(self) -> None:
         assert sizes(self.group("sign-flip").with_all_data) == [1, 1, 1, 1, 1]
 
     def test_cannot_be_completed_without_secrets(self) -> None:
@@ -424,7 +422,7 @@ def test_gives_a_group_without_secrets_by_default() -> None:
         ),
     ],
 )
-def test_rejects_the_secrets_of_another_experiment(assignment: str, error: str) -> None:
+def test_rejects_the_secrets_of_a_different_experiment(assignment: str, error: str) -> None:
     prepared = small("devices.byzantine=[4]")
     secrets = Secrets.of(small("devices.byzantine=[4]", assignment).experiment)
     welcome = decode_welcome(message(prepared, (4,)))
