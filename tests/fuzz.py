@@ -22,11 +22,11 @@ from typing import Any, Protocol, get_args
 
 import numpy as np
 from reply_samples import reply_to, round_to, welcome_to
-from samples import first_plan, payloads_for, permutation_of, rejections_of, small
+from samples import first_plan, payloads_for, permutation_of, rejections_of, replies_to, small
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression import ValueType
-from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
+from comlad.engine import Assignment, LastAccepted, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.method import Downlink
@@ -144,7 +144,7 @@ class Server:
 
     def _renew(self) -> None:
         self._received, self._counted = 0, ByteCount(DEVICES)
-        self._inbox = Inbox(Replies(self._prepared, self._plan), self._counted)
+        self._inbox = Inbox(replies_to(self._prepared, self._plan), self._counted)
 
 
 class Device:

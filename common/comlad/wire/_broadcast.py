@@ -53,7 +53,7 @@ class Broadcast:
         plan: The plan of the round.
         downlink: The [downlink] table.
         previous: The `as_base` of the previous broadcast. A stream that has received that plan gets
-            only the changed coordinates of the model, if that is shorter.
+            only the changed coordinates of the model, if that is smaller.
     """
 
     def __init__(

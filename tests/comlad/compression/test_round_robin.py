@@ -7,7 +7,6 @@ import pytest
 from samples import small
 
 from comlad.compression import RoundRobin
-from comlad.engine import local_group
 from comlad.rng import keyed_numbers
 from comlad.session import simulate
 
@@ -50,7 +49,8 @@ def test_a_chain_gives_the_same_from_the_kept_coordinates_alone(
     )
     expected = [state.model for state, _ in simulate(prepared)]
 
-    monkeypatch.setattr("comlad.engine._group._LARGE", 1)
+    monkeypatch.setattr("comlad.method._local_update._LARGE", 1)
 
-    assert local_group(prepared).computes_only_kept == (kind != "top-k")
+    is_lazy = prepared.device_group().method.local is not prepared.method.local
+    assert is_lazy == (kind != "top-k")
     assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)

@@ -5,7 +5,6 @@ import pytest
 from samples import small
 
 from comlad.engine import byzantine_devices
-from comlad.runs import evaluate_model
 from comlad.session import Simulation
 
 FEDERATED = "coding.tasks='fixed'", "coding.load=1"
@@ -15,7 +14,7 @@ def test_gradient_norm_is_of_all_data_if_subsets_are_redrawn() -> None:
     prepared = small("evaluation.gradients=true")
     model = np.linspace(-1, 1, prepared.objective.dimension)
 
-    norm = evaluate_model(prepared, model)["gradient_norm"]
+    norm = prepared.evaluate(model)["gradient_norm"]
 
     subsets = np.arange(prepared.experiment.devices.count)
     mean = prepared.objective.gradients(model, subsets).mean(axis=0)
@@ -27,7 +26,7 @@ def test_gradient_norm_is_of_the_honest_devices_data_if_they_keep_it() -> None:
     experiment = prepared.experiment
     model = np.linspace(-1, 1, prepared.objective.dimension)
 
-    norm = evaluate_model(prepared, model)["gradient_norm"]
+    norm = prepared.evaluate(model)["gradient_norm"]
 
     byzantine = byzantine_devices(experiment.devices, experiment.seed)
     assert byzantine
@@ -46,7 +45,7 @@ def test_estimates_without_compression_are_the_gradients() -> None:
     assert [record.metrics["estimate_error"] for record in records] == pytest.approx([0, 0, 0])
 
 
-def test_measures_no_gradients_unless_told() -> None:
+def test_measures_no_gradients_by_default() -> None:
     prepared = small(*FEDERATED)
 
-    assert "gradient_norm" not in evaluate_model(prepared, np.zeros(prepared.objective.dimension))
+    assert "gradient_norm" not in prepared.evaluate(np.zeros(prepared.objective.dimension))

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, MessageError
 from comlad.runs import Participation, read_participation
 from comlad.session import Session
 
@@ -63,9 +63,9 @@ def test_rejects_impossible_numbers_of_samples(key: str, samples: Any, found: st
 def test_is_read_from_the_record_of_a_round() -> None:
     session = Session(small())
     opened = session.open_round()
-    opened.replies.reject(3, "malformed")
-    opened.recovered.add(2)
-    opened.samples, opened.held_out = {0: 40, 2: 50}, {2: 10}
+    opened.replies.reject(3, MessageError("malformed"))
+    opened.cohort.recovered.add(2)
+    opened.cohort.samples, opened.cohort.held_out = {0: 40, 2: 50}, {2: 10}
     record = session.record(session.close_round(opened))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)

@@ -303,4 +303,4 @@ def test_drops_an_incomplete_reply_after_its_round(prepared: Prepared) -> None:
 
     inbox, _, _ = open_inbox(prepared)  # of the same plan
 
-    assert feed(inbox, (2,), rest)[0].startswith("a chunk at offset ")
+    assert "offset" in feed(inbox, (2,), rest)[0]

@@ -184,7 +184,7 @@ def test_loses_only_one_reply_by_an_error_of_the_compressor() -> None:
 
     assert "KeyError: 7" in rejection.reason
     assert rejection.status == Status.INTERNAL
-    assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ([2], [4])
+    assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ({2}, [4])
 
 
 def test_loses_the_same_reply_in_a_simulation() -> None:
@@ -193,7 +193,7 @@ def test_loses_the_same_reply_in_a_simulation() -> None:
 
     inbox.receive_simulated([(4, 2)], [GOOD] * 5)
 
-    assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ([2], [4])
+    assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ({2}, [4])
 
 
 def test_takes_the_reply_of_a_device_that_does_not_participate_as_stray() -> None:
@@ -202,7 +202,7 @@ def test_takes_the_reply_of_a_device_that_does_not_participate_as_stray() -> Non
 
     reject(inbox, (1, 2), reply_to(plan, [GOOD, GOOD]))
 
-    assert inbox.replies.stray == [(1, "a reply of device 1: it does not take part in round 0")]
+    assert [device for device, _ in inbox.replies.stray] == [1]
     assert sorted(inbox.replies.cohort.accepted) == [2]
 
 

@@ -102,7 +102,8 @@ def test_sends_the_full_model_to_streams_with_a_different_one(last_sent: int | N
 def test_sends_the_full_model_if_a_change_is_not_shorter(
     downlink: Downlink, base: RoundPlan | None, model: NDArray[np.float64]
 ) -> None:
-    broadcast = Broadcast(plan_with(model, 2), downlink, base)
+    previous = base and Broadcast(base, downlink).as_base
+    broadcast = Broadcast(plan_with(model, 2), downlink, previous)
 
     assert kind_of(round_to(broadcast, [4, 1], last_sent=1)) == "model_float64"
 

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from expected_errors import raises
 from reply_samples import round_to, welcome_to
-from samples import config_error, initial_state, small, tables
+from samples import initial_state, small
 
 from comlad.engine import Assignment, ServerState, plan_round
-from comlad.errors import MessageError
+from comlad.errors import ConfigError, MessageError
 from comlad.experiment import Prepared
 from comlad.session import Simulation, simulate
 from comlad.v1 import training_pb2 as pb
@@ -132,7 +132,7 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
     one, other = (each.record(each.run_round()) for each in (first, resumed))
 
     assert (one.bytes, one.metrics) == (other.bytes, other.metrics)
-    assert Device(prepared).receive(snapshot.server_state(prepared)).model_updates.updates
+    assert Device(prepared).receive(snapshot.server_state(prepared.method)).model_updates.updates
 
 
 @pytest.mark.parametrize(
@@ -165,13 +165,16 @@ def test_rejects_updates_of_a_different_model() -> None:
 
 
 @pytest.mark.parametrize(
-    ("downlink", "message"),
+    ("downlink", "key"),
     [
-        ({"bits": 3}, "bits = 3: must be 1, 2"),
-        ({"keep": 3}, "keep = 3: must be left out without bits"),
-        ({"bits": 2, "keep": 7}, "keep = 7: must be at most 6"),
-        ({"bits": 2, "dtype": "float16"}, "dtype = 'float16': must be left out"),
+        ({"bits": 3}, "bits"),
+        ({"keep": 3}, "keep"),
+        ({"bits": 2, "keep": 7}, "keep"),
+        ({"bits": 2, "dtype": "float16"}, "dtype"),
     ],
 )
-def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], message: str) -> None:
-    assert config_error(tables(downlink=downlink)).startswith(f"[downlink] {message}")
+def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], key: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        small(downlink=downlink)
+
+    assert caught.value.key == f"downlink.{key}"

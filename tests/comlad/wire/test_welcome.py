@@ -13,7 +13,7 @@ from comlad.config import loaded_function
 from comlad.engine import DeviceGroup, Secrets, device_messages
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared
+from comlad.experiment import Prepared, secrets_of
 from comlad.method import Local
 from comlad.problems import FiniteSumObjective, LinearRegression, LogisticRegression
 from comlad.rng import device_key
@@ -42,8 +42,8 @@ def test_must_have_the_version_of_the_device() -> None:
 def test_must_have_no_unknown_field_at_any_depth() -> None:
     field_99 = b"\x98\x06\x01"
 
-    assert "does not know" in rejection_of(lambda welcome: welcome.MergeFromString(field_99))
-    assert "does not know" in rejection_of(lambda welcome: welcome.coding.MergeFromString(field_99))
+    assert rejection_of(lambda welcome: welcome.MergeFromString(field_99)) == ("mismatch", "")
+    assert rejection_of(lambda sent: sent.coding.MergeFromString(field_99)) == ("mismatch", "")
 
 
 def test_describes_the_experiment() -> None:
@@ -186,7 +186,7 @@ def test_gives_a_group_with_an_attack() -> None:
     plan = first_plan(prepared)
 
     group = welcome.group(
-        prepared.data.train, prepared.experiment.attack, Secrets.of(prepared.experiment)
+        prepared.data.train, prepared.experiment.attack, secrets_of(prepared.experiment)
     )
 
     (payload,), _ = device_messages(group, plan.assignment_for([1]), {})
@@ -296,7 +296,8 @@ def test_has_local_steps_with_the_learning_rate_of_the_server() -> None:
     welcome = message(prepared, (4,))
 
     assert decode_welcome(welcome).local == Local(3, 0.25)
-    assert decode_welcome(welcome).group(prepared.data.train).local == Local(3, 0.25)
+    stage: Any = decode_welcome(welcome).group(prepared.data.train).method.local
+    assert stage.local == Local(3, 0.25)
     assert not message(small(), (4,)).HasField("local_steps")
 
     welcome.local_steps.learning_rate = -1
@@ -313,13 +314,13 @@ class TestBatch:
         welcome = decode_welcome(message(prepared, (4,)))
 
         assert welcome.batch == 3
-        assert welcome.group(prepared.data.train).batch == 3
+        assert welcome.group(prepared.data.train).method.local.minibatches.size == 3
 
     def test_is_none_if_devices_use_all_samples(self) -> None:
         welcome = decode_welcome(message(small(), (4,)))
 
         assert welcome.batch is None
-        assert welcome.group(small().data.train).batch is None
+        assert welcome.group(small().data.train).method.local.minibatches.size is None
 
     def test_is_none_if_no_subset_has_more_samples(self) -> None:
         prepared = small("sampling.batch_size=4", problem=self.PROBLEM)
@@ -327,7 +328,7 @@ class TestBatch:
         welcome = decode_welcome(message(prepared, (4,)))
 
         assert prepared.data.train["sizes"].max() == 4
-        assert welcome.batch is prepared.device_group().batch is None
+        assert welcome.batch is prepared.device_group().method.local.minibatches.size is None
 
     def test_is_rejected_for_a_problem_without_samples(self) -> None:
         prepared = small(problem={"kind": "quadratic", "dimension": 6})
@@ -349,7 +350,7 @@ class TestBatch:
 @pytest.mark.parametrize(
     "estimator",
     [
-        {"kind": "byz-vr-dm21", "momentum": 0.3, "start": "warm"},
+        {"kind": "byz-vr-dm21", "eta": 0.3, "start": "warm"},
         {"kind": "byz-vr-marina"},
         {"kind": "byz-dasha-page"},
     ],
@@ -369,7 +370,7 @@ class TestDataOfSomeSubsets:
         """Device 4 with the data that it is sent, and perhaps the secrets of an experiment."""
         assignments = "devices.byzantine=[4]", "coding.tasks=fixed", "coding.load=1"
         prepared = small(*assignments)
-        secrets = Secrets.of(small(*assignments, *experiment).experiment)
+        secrets = secrets_of(small(*assignments, *experiment).experiment)
         return decode_welcome(message(prepared, (4,))).group(
             prepared.training_data(prepared.subsets_for([4])),
             ATTACKS.read({"kind": attack}),
@@ -383,51 +384,44 @@ class TestDataOfSomeSubsets:
         assert sizes(self.group("ipm")) == [1, 1, 1, 1, 1]
 
     def test_is_completed_when_a_different_attack_needs_it(self) -> None:
-        assert sizes(self.group("sign-flip").with_all_data) == [1, 1, 1, 1, 1]
+        method = cast("Any", self.group("sign-flip").attacker).full_method
+
+        assert method.local.objective.sizes.tolist() == [1, 1, 1, 1, 1]
 
     def test_cannot_be_completed_without_secrets(self) -> None:
         group = self.group("sign-flip", with_secrets=False)
 
-        with pytest.raises(ConfigError, match=r"^\[attack\]: needs the data of other devices"):
-            _ = group.with_all_data
+        with raises("missing", "attack"):
+            _ = cast("Any", group.attacker).full_method
 
     @pytest.mark.parametrize("change", ["problem.data_seed=8", "problem.dimension=5"])
     def test_must_be_that_of_the_experiment(self, change: str) -> None:
-        with pytest.raises(ConfigError, match=r"^\[problem\]: has other data than the server's"):
+        with raises("mismatch", "problem"):
             self.group("ipm", change)
 
 
 def sizes(group: DeviceGroup) -> list[int]:
-    result: list[int] = cast("FiniteSumObjective", group.objective).sizes.tolist()
+    result: list[int] = cast("FiniteSumObjective", group.method.local.objective).sizes.tolist()
     return result
 
 
 def test_gives_a_group_without_secrets_by_default() -> None:
     prepared = small("devices.byzantine=[4]")
     welcome = decode_welcome(message(prepared, (4,)))
-    secrets = Secrets.of(prepared.experiment)
+    secrets = secrets_of(prepared.experiment)
 
-    assert welcome.group(prepared.data.train).secrets is None
-    assert welcome.group(prepared.data.train, secrets=secrets).secrets is secrets
+    def attacker(secrets: Secrets | None = None) -> Any:
+        return welcome.group(prepared.data.train, prepared.experiment.attack, secrets).attacker
+
+    assert attacker().secrets is None
+    assert attacker(secrets).secrets is secrets
 
 
-@pytest.mark.parametrize(
-    ("assignment", "error"),
-    [
-        ("devices.count=6", "[devices] count = 6: must be 5, as in the server's experiment"),
-        ("seed=2", "seed = 2: must be the seed of the server's experiment"),
-        (
-            "devices.byzantine=[3]",
-            "[devices] byzantine: device 4 is honest in this experiment; run comlad-device for it",
-        ),
-    ],
-)
-def test_rejects_the_secrets_of_a_different_experiment(assignment: str, error: str) -> None:
+@pytest.mark.parametrize("assignment", ["devices.count=6", "seed=2", "devices.byzantine=[3]"])
+def test_rejects_the_secrets_of_a_different_experiment(assignment: str) -> None:
     prepared = small("devices.byzantine=[4]")
-    secrets = Secrets.of(small("devices.byzantine=[4]", assignment).experiment)
+    secrets = secrets_of(small("devices.byzantine=[4]", assignment).experiment)
     welcome = decode_welcome(message(prepared, (4,)))
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("mismatch", assignment.partition("=")[0]):
         welcome.group(prepared.data.train, secrets=secrets)
-
-    assert str(caught.value) == error
