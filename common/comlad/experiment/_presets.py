@@ -7,13 +7,12 @@ the resulting settings instead of the preset. docs/presets.md explains the value
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, require
 from comlad.datasets import SampleData
 from comlad.engine import Devices
-from comlad.errors import ConfigError
 from comlad.method import Local
 from comlad.problems import Problem
 
@@ -36,6 +35,8 @@ class Given(NamedTuple):
 class Preset(Protocol):
     """A bundle of default settings."""
 
+    needs_optimizer: ClassVar[bool]
+
     def defaults(self, given: Given) -> Table:
         """The default keys, by table."""
 
@@ -48,6 +49,8 @@ class FedAvg:
     learning_rate or [local] optimizer. Updates are dense. They are weighted by sample count if the
     problem has the key `weights` and each device keeps its own subset.
     """
+
+    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, given: Given) -> Table:
         # A local optimizer sends the model difference; plain steps divide it by their rate.
@@ -76,6 +79,8 @@ class DiLoCo:
 
     bits: Bits = 32
     downlink_bits: Bits | None = None
+
+    needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, given: Given) -> Table:
         step: Table = {"learning_rate": 0.7, "momentum": 0.9}
@@ -106,10 +111,12 @@ class SparseLoCo:
     """
 
     bits_per_parameter: float = 0.156
-    bits: Bits = 2
+    bits: int | float = 2
     decay: float = 0.95
     chunk: int = 4096
     downlink_bits: Bits | None = None
+
+    needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, given: Given) -> Table:
         stages = _sparse_stages(self, {"kind": "top-k", "chunk": self.chunk}, {"chunk": 64})
@@ -142,9 +149,11 @@ class RobustLowBandwidth:
     """
 
     bits_per_parameter: float = 0.156
-    bits: Bits = 2
+    bits: int | float = 2
     decay: float | None = None
     downlink_bits: Bits | None = None
+
+    needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, given: Given) -> Table:
         stages = _sparse_stages(self, {"kind": "round-robin"}, {})
@@ -196,12 +205,6 @@ def _with_common_defaults(
     preset: DiLoCo | SparseLoCo | RobustLowBandwidth, given: Given, method: Table
 ) -> Table:
     """Add the defaults that all presets with a local optimizer share."""
-    if given.local.optimizer is None:
-        raise ConfigError(
-            'requires a local optimizer; set local.optimizer = { kind = "adamw", '
-            "learning_rate = 2e-4 }",
-            code="missing",
-        )
     aggregator: Table = {"kind": "mean"}
     if given.devices.tolerate or given.devices.tolerated:
         aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
@@ -236,6 +239,8 @@ def _sparse_stages(
 ) -> list[Table]:
     """The stages of a compressor that sends `bits_per_parameter`."""
     size, bits, decay = preset.bits_per_parameter, preset.bits, preset.decay or 0
+    hint = "it counts bits per value, and bits_per_parameter sets the size of an update"
+    require(bits in get_args(Bits), "bits", bits, "must be 1, 2, 4, 8, 16 or 32", hint)
     requirement = f"must be positive and at most bits ({bits})"
     require(0 < size <= bits, "bits_per_parameter", size, requirement)
     require(0 <= decay <= 1, "decay", decay, "must be between 0 and 1")
@@ -246,5 +251,5 @@ def _sparse_stages(
     return stages
 
 
-def _dtype(bits: int) -> str:
+def _dtype(bits: float) -> str:
     return "bfloat16" if bits == 16 else "float32"

@@ -285,6 +285,10 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
         preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
         parsed = (_read_settings(tables, name) for name in ("devices", "local"))
         given = Given(tables, *parsed, problem=_read_component(tables, "problem"))
+        if given.local.optimizer is None and preset.needs_optimizer:
+            example = '{ kind = "adamw", learning_rate = 2e-4 }'
+            message = f"{source} requires a local optimizer; set local.optimizer = {example}"
+            raise ConfigError(message, key="local.optimizer", code="missing")
         with error_context("[preset]"):
             tables, filled_in[source] = fill_in(tables, preset.defaults(given))
     if "audit" in tables:

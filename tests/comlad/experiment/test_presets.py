@@ -1,45 +1,234 @@
-"""The [exchange] table: its defaults, refusals and warnings."""
+"""Presets, and the rule that no other key changes a different table."""
 
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
-from samples import config_error, draws, exchanging, fresh_rng, small
+import tomli_w
+from expected_errors import raises
+from feature_pairs import RECORDING, arithmetic
+from samples import draws, exchanging, fresh_rng, small
 
-from comlad.experiment import prepare, read_experiment, run_warnings, write_experiment
+import comlad
+from comlad.config import with_assignments
+from comlad.errors import ErrorCode
+from comlad.experiment import (
+    Experiment,
+    describe_filled_in,
+    prepare,
+    read_experiment,
+    run_warnings,
+    write_experiment,
+)
+from comlad.runs import model_sha256
+from comlad.session import Simulation, simulate
+from comlad_lab.cli import main
+from comlad_lab.study import Changes
 
-MASK = "compressor.kind=round-robin compressor.keep=0.5 step.learning_rate=1"
+ROBUST = "preset=robust-low-bandwidth"
+ATTACK = "devices.byzantine=1 attack.kind="
+DIGITS: dict[str, Any] = {
+    "rounds": 1,
+    "devices": {"count": 3},
+    "problem": {"kind": "softmax-regression", "sizes": [10, 20, 70]},
+}
+SGD = 'local.optimizer={kind="sgd",learning_rate=0.1}'
 
 
-def written(settings: str = "") -> dict[str, Any]:
-    experiment = prepare(read_experiment(exchanging(*settings.split()))).experiment
+def prepared(settings: str = "", **changes: Any) -> Experiment:
+    return prepare(read_experiment(exchanging(*settings.split(), **changes))).experiment
+
+
+def written(settings: str = "", **changes: Any) -> dict[str, Any]:
+    experiment = prepared(settings, **changes)
     assert read_experiment(write_experiment(experiment)) == experiment
     return write_experiment(experiment)
 
 
+class TestOneKeyChangesOneThing:
+    @pytest.mark.parametrize("settings", [SGD, "audit={}", "privacy.epsilon=1"])
+    @pytest.mark.parametrize("f", [0, 1])
+    def test_leaves_the_other_tables_alone(self, settings: str, f: int) -> None:
+        tables = with_assignments(DIGITS, ["step.learning_rate=1", f"devices.tolerate={f}"])
+
+        before, after = (
+            write_experiment(prepare(read_experiment(each)).experiment)
+            for each in (tables, with_assignments(tables, [settings]))
+        )
+
+        (changed,) = (name for name in after if after[name] != before.get(name))
+        assert settings.startswith(changed)
+
+    def test_a_local_optimizer_does_not_clip(self) -> None:
+        tables = written("step.learning_rate=1", preset=None)
+
+        assert tables["local"]["optimizer"]["clip"] == 0
+
+    def test_audit_reports_its_defaults(self) -> None:
+        experiment = small(audit={"alert": 3}).experiment
+
+        assert describe_filled_in(experiment) == ["[audit] sets audit.per_round = 1"]
+
+    def test_audit_reports_that_it_chooses_the_cpu(self) -> None:
+        problem = {"kind": "torch", "model": "mlp"}
+        tables = DIGITS | {"problem": problem, "step": {"learning_rate": 1}, "audit": {}}
+
+        assert '[audit] sets problem.device = "cpu"' in describe_filled_in(read_experiment(tables))
+
+
+# The model digest and the uplink and downlink payload bytes after four rounds. The published
+# fine-tuning results were computed with the same settings.
+RECORDED = {
+    "": ("4571b53184a520f8", 160, 370),
+    "preset.bits=16 preset.bits_per_parameter=2 preset.decay=0.5 preset.chunk=50": (
+        ("bd8d225ca1944152", 997, 2865)
+    ),
+    f"{ATTACK}sign-flip": ("c2ff16406c1e1ff9", 160, 370),
+    "step.momentum=0.5": ("45513a9714dfb605", 160, 780),
+    "audit.per_round=2 audit.closing=1": ("4571b53184a520f8", 1440, 370),
+    f"{ROBUST} devices.tolerate=1": ("c5482350d0bb4e51", 160, 780),
+    f"{ROBUST} {ATTACK}alie": ("60a713d1bbbd6bba", 160, 780),
+    f"{ROBUST} preset.bits=4 preset.bits_per_parameter=1 preset.downlink_bits=32": (
+        ("0f9bc091dae91da1", 560, 14480)
+    ),
+    "preset=diloco": ("fb8bb675f94c90be", 16000, 32100),
+    f"preset=diloco {ATTACK}ipm": ("153d16323654057e", 16000, 32100),
+    "preset=diloco preset.bits=2 step.momentum=0": ("0067b6cbda1b5c66", 1080, 910),
+    "preset=diloco preset.bits=16 step.kind=adam step.learning_rate=0.01": (
+        ("95d1c605f3fdd0fe", 8000, 6100)
+    ),
+}
+
+
+@pytest.mark.parametrize("settings", RECORDED)
+def test_gives_the_recorded_result(settings: str) -> None:
+    simulation = Simulation(prepare(read_experiment(exchanging(*settings.split(), rounds=4))))
+    while not simulation.session.is_over:
+        simulation.record(simulation.run_round())
+
+    digest, *payload = RECORDED[settings]
+    sent = simulation.session.totals.bytes
+    assert [sent["up"]["payload"], sent["down"]["payload"]] == pytest.approx(payload, rel=0.02)
+    if arithmetic() in RECORDING.read_text():  # the digests are those of one processor type
+        assert model_sha256(simulation.session.state.model)[:16] == digest
+        assert [sent["up"]["payload"], sent["down"]["payload"]] == payload
+
+
+@pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
+def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
+    tables = with_assignments(DIGITS, ["preset=fedavg", "local.steps=3", local])
+    run = prepare(read_experiment(tables))
+    models = np.zeros((3, run.objective.dimension))
+    for device, model in enumerate(models):
+        for _ in range(3):
+            model -= 0.1 * run.objective.gradients(model, np.array([device]))[0]
+
+    ((state, _),) = simulate(run)
+
+    assert state.model == pytest.approx([0.1, 0.2, 0.7] @ models)
+    assert not run_warnings(run)
+
+
+@pytest.mark.parametrize("setting", ["coding.load=2", 'problem={kind="least-squares"}'])
+def test_fedavg_omits_weights_that_are_not_supported(setting: str) -> None:
+    tables = with_assignments(DIGITS, ["preset=fedavg", SGD, setting])
+
+    assert "weights" not in write_experiment(read_experiment(tables))["problem"]
+
+
 @pytest.mark.parametrize(
-    ("settings", "estimator", "rule"),
+    ("settings", "aggregator"),
     [
-        ("", "sparse-loco", "mean-of-senders"),
-        ("devices.tolerate=1", "own-model", "trimmed-mean"),
-        ("devices.tolerate=1 aggregator.kind=median", "own-model", "median"),
-        ("exchange.coordinates=round-robin", "own-model", "mean"),
-        ("exchange.coordinates=all", "diloco", "mean"),
-        ("exchange.coordinates=all exchange.values=16", "diloco", "mean"),
-        ("exchange.coordinates=all exchange.values=2", "own-model", "mean"),
+        ("", "mean-of-senders"),
+        (f"{ROBUST} devices.tolerate=1", "trimmed-mean"),
+        (f"{ROBUST} devices.tolerate=1 aggregator.kind=median", "median"),
+        (f"{ROBUST} devices.tolerate=0", "mean"),
+        ("preset=diloco", "mean"),
+        ("preset=diloco preset.bits=2", "mean"),
+        ("preset=fedavg", "mean"),
     ],
 )
-def test_chooses_parts_without_a_warning(settings: str, estimator: str, rule: str) -> None:
+def test_chooses_components_without_a_warning(settings: str, aggregator: str) -> None:
     tables = written(settings)
 
-    assert (tables["estimator"]["kind"], tables["aggregator"]["kind"]) == (estimator, rule)
+    assert tables["aggregator"]["kind"] == aggregator
     assert not run_warnings(prepare(read_experiment(tables)))
 
 
-@pytest.mark.parametrize("values", [1, 2, 8, 16, 32])
-@pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
-def test_sends_as_many_bits_as_it_is_given(coordinates: str, values: int) -> None:
-    exchange = {"coordinates": coordinates, "values": values, "bits": 0.3}
-    compressor = read_experiment(exchanging(exchange=exchange)).compressor
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *("devices.deadline_s=5.0", "sampling.batch_size=3", "local.optimizer.clip=0.0"),
+        *("estimator.decay=0.5", 'estimator.kind="ef21"', 'aggregator.kind="mean"'),
+        *("step.learning_rate=0.5", "downlink.bits=4", 'compressor.kind="scaled-sign"'),
+    ],
+)
+def test_never_overrides_a_key(setting: str) -> None:
+    tables, key = written(setting), setting.partition("=")[0]
+
+    assert with_assignments(tables, [setting]) == tables
+    assert not any(f"{key} = " in line for line in describe_filled_in(prepared(setting)))
+
+
+def test_passes_compressor_keys_to_the_sparsifier() -> None:
+    sparsifier, _ = written("compressor.keep=0.5")["compressor"]
+
+    assert (sparsifier["kind"], sparsifier["keep"]) == ("top-k", 0.5)
+
+
+def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
+    experiment = prepared(problem={"kind": "quadratic"})
+
+    assert experiment.sampling.batch_size is None
+    assert "batch_size" not in str(describe_filled_in(experiment))
+
+
+@pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-low-bandwidth"])
+def test_reports_settings_that_can_replace_it(preset: str) -> None:
+    experiment = prepared(f"preset={preset} {ATTACK}zero")
+    lines = [line.partition(" sets ")[2] for line in describe_filled_in(experiment)]
+    reported = [f"{line.partition('.')[0]}." for line in lines]
+    settings = [
+        table * bool(i) + each
+        for line, table in zip(lines, reported, strict=True)
+        for i, each in enumerate(line.split(f", {table}"))
+    ]
+
+    explicit = exchanging(*f"{ATTACK}zero".split(), *settings, preset=None)
+
+    assert prepare(read_experiment(explicit)).experiment == experiment
+
+
+def test_is_reported_by_the_command_and_the_function(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "run.toml").write_text(tomli_w.dumps(exchanging()))
+
+    main(["run", str(file), "--engine", "inprocess", "--out", str(tmp_path / "out")])
+    assert "sampling.batch_size = 8" in capsys.readouterr().out
+    comlad.run(file)
+    assert "sampling.batch_size = 8" in capsys.readouterr().err
+    main(["list", "presets"])
+    assert "robust-low-bandwidth" in capsys.readouterr().out
+
+
+def test_is_varied_by_a_study(tmp_path: Path) -> None:
+    axis = {"a": {"preset": {"bits": 4}}, "b": {"preset": "diloco"}}
+    experiment = {key: table for key, table in exchanging().items() if key not in ("name", "seed")}
+    file = tmp_path / "study.toml"
+    file.write_text(tomli_w.dumps({"experiment": experiment, "axis": {"method": axis}}))
+
+    variants = [read_experiment(each.tables) for each in Changes([]).read(file).variants()]
+
+    assert [each.downlink.bits for each in variants] == [4, None]
+
+
+@pytest.mark.parametrize("bits", [1, 2, 8, 16, 32])
+@pytest.mark.parametrize("kind", ["robust-low-bandwidth", "sparseloco"])
+def test_sends_the_requested_bits_per_parameter(kind: str, bits: int) -> None:
+    preset = {"kind": kind, "bits": bits, "bits_per_parameter": 0.3}
+    compressor = read_experiment(exchanging(preset=preset)).compressor
 
     payload = compressor.compress(fresh_rng().normal(size=10**5), draws(0, bytes(16)))
 
@@ -48,69 +237,72 @@ def test_sends_as_many_bits_as_it_is_given(coordinates: str, values: int) -> Non
 
 
 @pytest.mark.parametrize(
-    ("settings", "bits"),
-    [
-        ("exchange.values=2", 2),
-        ("step.momentum=0.5", 8),
-        ("exchange.down.values=32", None),
-        ("downlink.bits=4", 4),
-    ],
+    ("settings", "bits"), [("", 2), ("step.momentum=0.5", 8), ("preset.downlink_bits=32", None)]
 )
 def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
     assert written(settings)["downlink"].get("bits") == bits
 
 
 @pytest.mark.parametrize(
-    ("key", "batch"), [("", 8), ("sampling.batch_size=3", 3), ("sampling.batch_size=2", 2)]
+    ("setting", "decay", "rate"),
+    [
+        ("bits_per_parameter=0.156", 0.796, 2.8),
+        ("bits_per_parameter=2", 0, 1.1),
+        ("decay=1", 1, 1),
+        ("decay=0.9", 0.9, 1.4),
+    ],
 )
-def test_has_minibatches(key: str, batch: int) -> None:
-    assert written(key)["sampling"]["batch_size"] == batch
+def test_compensates_for_the_decay_of_round_robin(setting: str, decay: float, rate: float) -> None:
+    tables = written(f"{ROBUST} preset.{setting}")
+
+    assert tables["estimator"]["decay"] == pytest.approx(decay, abs=1e-3)
+    assert tables["step"]["learning_rate"] == rate
 
 
 @pytest.mark.parametrize(
-    ("settings", "error"),
+    ("settings", "code", "key", "fact"),
     [
-        ("aggregator.kind=median", "kind = 'median': with top-k few devices send a coordinate"),
-        ('aggregator.before=[{kind="nnm"}]', "before = 'nnm': with top-k"),
-        (f"estimator.kind=ef14 {MASK}", "kind = 'ef14': must be own-model"),
-        (f"estimator.kind=sparse-loco {MASK}", "must be own-model with a common mask"),
-        (f"estimator.kind=diloco {MASK}", "diloco never sends what it leaves out"),
-        (f"exchange.bits=1 {MASK}", "[compressor]: must be left out with [exchange]"),
-        ("exchange.coordinates=all exchange.bits=1", "bits = 1.0: must be left out"),
-        ("exchange.bits=3", "[exchange] bits = 3.0: must be above 0 and at most values, 2"),
-        ("exchange.error=2", "[exchange] error = 2.0: must be from 0 to 1"),
-        ("exchange.down.values=2 downlink.bits=4", "must be left out with [downlink] bits"),
-        ("local.learning_rate=1", "must be left out with an optimizer"),
-        ("sampling.batch_size=2 sampling.batch_size=3", "[local] batch is another name"),
-        ("local.optimizer.kind=adam", "did you mean 'adamw'?"),
-        ("local.optimizer.clip=-1", "[local] optimizer clip = -1.0"),
+        ("local={}", "missing", "local.optimizer", "adamw"),
+        ("preset.bits_per_parameter=3", "invalid-value", "preset.bits_per_parameter", "2"),
+        ("preset.bits=0.156", "invalid-value", "preset.bits", "bits_per_parameter"),
+        ("preset.decay=2", "invalid-value", "preset.decay", "1"),
+        ("preset.chunk=16", "invalid-value", "preset.chunk", "65"),
+        ("preset=diloco preset.decay=1", "unknown-name", "preset.decay", "sparseloco"),
+        ("preset=3", "wrong-type", "preset", "preset.kind"),
+        ("local.optimizer.clip=-1", "invalid-value", "local.optimizer.clip", "-1"),
     ],
 )
-def test_refuses(settings: str, error: str) -> None:
-    assert error in config_error(exchanging(*settings.split()))
+def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
+    with raises(code, key) as caught:
+        prepared(settings)
 
-
-@pytest.mark.parametrize("setting", ["exchange.bits=1", "estimator.kind=own-model"])
-def test_needs_an_optimizer(setting: str) -> None:
-    tables = exchanging(setting, "step.learning_rate=1", local=None)
-
-    assert "must be with [local] optimizer" in config_error(tables)
+    assert fact in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("settings", "warning"),
+    ("settings", "fact"),
     [
-        ("step.learning_rate=2", "moves the model 2 times as far"),
-        ("step.learning_rate=2e-4", "hardly trains"),
-        ("step.momentum=0.9", "multiplies the rate by 10"),
-        ("exchange.coordinates=top-k devices.tolerate=1", "Byzantine devices alone decide"),
-        ("audit.per_round=1 coding.tasks=redrawn", "sends its state of 3,200 bytes"),
+        ("step.learning_rate=2", "2 times"),
+        ("step.learning_rate=2e-4", "0.0002 times"),
+        ("step.momentum=0.9", "by 10"),
+        ("devices.tolerate=1", "[audit]"),
+        (ROBUST, "devices.tolerate"),
+        ("aggregator.kind=median devices.tolerate=1", "median"),
+        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "nnm"),
+        (f"{ROBUST} devices.tolerate=1 estimator.kind=ef14", "ef14"),
+        ("audit.per_round=1", "3,200 bytes"),
     ],
 )
-def test_warns(settings: str, warning: str) -> None:
-    (found,) = run_warnings(prepare(read_experiment(exchanging(*settings.split()))))
+def test_warns(settings: str, fact: str) -> None:
+    (warning,) = run_warnings(prepare(read_experiment(exchanging(*settings.split()))))
 
-    assert warning in found
+    assert fact in warning
+
+
+def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
+    settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
+
+    assert not run_warnings(prepare(read_experiment(exchanging(*settings))))
 
 
 def test_warns_without_an_optimizer_too() -> None:
@@ -118,24 +310,5 @@ def test_warns_without_an_optimizer_too() -> None:
 
     rate, mask = run_warnings(small(*settings.split(), estimator={"kind": "ef14"}))
 
-    assert "10 times as far" in rate
-    assert "ef14 with local steps and a common mask" in mask
-
-
-def test_names_the_shortest_chunk_that_keeps_a_value() -> None:
-    top_k = "exchange.coordinates=top-k", "exchange.bits=0.156"
-
-    error = config_error(exchanging(*top_k, "exchange.chunk=16"))
-
-    assert error.startswith("[exchange] chunk = 16: must be at least 65 with bits = 0.156")
-
-
-@pytest.mark.parametrize(
-    ("setting", "error", "rate"),
-    [("bits=0.156", 0.796, 2.8), ("bits=2", 0, 1.1), ("error=1", 1, 1), ("error=0.9", 0.9, 1.4)],
-)
-def test_makes_up_for_the_decay_of_turns(setting: str, error: float, rate: float) -> None:
-    tables = written(f"exchange.coordinates=round-robin exchange.{setting}")
-
-    assert tables["estimator"]["error"] == pytest.approx(error, abs=1e-3)
-    assert tables["step"]["learning_rate"] == rate
+    assert "10 times" in rate
+    assert "ef14" in mask

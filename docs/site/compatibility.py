@@ -1,0 +1,66 @@
+"""Generate docs/compatibility.md from the compatibility table.
+
+python docs/site/compatibility.py > docs/compatibility.md
+"""
+
+import re
+
+from comlad.experiment import CONFLICTS, Conflict
+
+_HEAD = """\
+# Feature compatibility
+
+comlad's features can be combined freely, with the exceptions on this page. An experiment that
+contains one of them is refused before it starts, with the reason and the fix shown here.
+Combinations that work but [train poorly](presets.md#combinations-that-train-poorly) only get a
+warning.
+
+This page is generated from the table that comlad checks, by `python docs/site/compatibility.py`.
+"""
+_TAIL = """\
+## Checks that depend on the component or the data
+
+- **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
+  An estimator with error feedback requires a contractive one. See [Estimators](estimators.md).
+- **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
+  they do not support [weights](weights.md).
+- **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
+- **Audits and rounding.** [Audits](audits.md) are refused if floating-point rounding could hide an
+  attack.
+- **Privacy and statistics.** With [privacy](privacy.md), devices report neither metrics nor feature
+  scales, and a protected run requires `comlad-server` and `comlad-device --ledger`.
+"""
+
+
+def page() -> str:
+    conflicts = [row for row in CONFLICTS if not row.requires]
+    impossible = [row for row in conflicts if row.kind == "impossible"]
+    missing = [row for row in conflicts if row.kind == "not implemented"]
+    required = [row for row in CONFLICTS if row.requires]
+    return "\n".join(
+        [
+            _HEAD,
+            _section("Impossible combinations", "cannot be combined with", impossible),
+            _section("Combinations that are not implemented", "cannot be combined with", missing),
+            _section("Requirements", "requires", required),
+            _TAIL,
+        ]
+    )
+
+
+def _section(title: str, relation: str, rows: list[Conflict]) -> str:
+    lines = [f"## {title}\n", f"| feature | {relation} | reason | fix |", "|---|---|---|---|"]
+    for row in rows:
+        cells = row.a.name, row.b.name, row.reason, row.fix
+        lines.append(f"| {' | '.join(map(_with_code_spans, cells))} |")
+    return "\n".join(lines) + "\n"
+
+
+def _with_code_spans(text: str) -> str:
+    """Format the settings in a message as code."""
+    name = r"\[\w+\](?: (?!and|for|with|as)\w+)?|\w+\.\w+|--\w+(?: \w+)?|index|attack(?= =)"
+    return re.sub(rf'(?:{name})(?: [=>] (?:"[^"]*"|{{.*}}|\w+))?', r"`\g<0>`", text)
+
+
+if __name__ == "__main__":
+    print(page(), end="")

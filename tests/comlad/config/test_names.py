@@ -1,0 +1,168 @@
+"""Old and foreign names get an error with comlad's name, and following the suggestion works."""
+
+from collections.abc import Iterator
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+from command_lines import PROGRAMS
+from expected_errors import raises
+
+import comlad.config
+from comlad.config import read_toml, unknown, with_assignments
+from comlad.experiment import (
+    Audit,
+    Devices,
+    Downlink,
+    Evaluation,
+    Local,
+    Privacy,
+    Sampling,
+    read_experiment,
+)
+from comlad.steps import Optimizer
+from comlad_lab.listing import REGISTRIES
+
+ALIASES = read_toml(Path(comlad.config.__file__).with_name("_aliases.toml"))
+BASE = {
+    "rounds": 2,
+    "devices": {"count": 9},
+    "problem": {"kind": "softmax-regression"},
+    "local": {"optimizer": {"kind": "sgd", "learning_rate": 0.1}},
+    "step": {"learning_rate": 0.1},
+}
+
+
+def read(*assignments: str) -> None:
+    read_experiment(with_assignments(BASE, assignments))
+
+
+def all_keys() -> Iterator[str]:
+    yield from ("rounds", "seed", "preset", "kind", "aggregator.before")
+    tables: list[tuple[str, Any]] = [
+        (each.__name__.lower(), each)
+        for each in (Audit, Devices, Downlink, Evaluation, Local, Privacy, Sampling)
+    ]
+    tables += [("local.optimizer", each) for each in Optimizer.__subclasses__()]
+    for family, registry in REGISTRIES.items():
+        yield f"{family[:-1]}.kind"
+        tables += [(family[:-1], each) for each in registry.builtin.values()]
+    yield from (f"{name}.{field.name}" for name, cls in tables for field in fields(cls))
+
+
+def test_suggests_only_keys_that_exist() -> None:
+    assert {key for row in ALIASES["key"] for key in row["new"]} <= set(all_keys())
+
+
+@pytest.mark.parametrize("family", REGISTRIES)
+def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
+    registry = REGISTRIES[family]
+    for row in ALIASES[family[:-1]]:
+        if "set" in row:
+            read(row["set"])
+        else:
+            registry.lookup(*row["new"])
+        for old in row["old"]:
+            with raises("renamed", "kind") as caught:
+                registry.lookup(old)
+            assert (row.get("set") or repr(*row["new"])) in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "suggestion", "right"),
+    [
+        ("lr=1", "[step] learning_rate", "step.learning_rate=1"),
+        ("step.lr=1", "'learning_rate'", "step.learning_rate=1"),
+        ("local.optimizer.lr=1", "'learning_rate'", "local.optimizer.learning_rate=1"),
+        ("num_clients=3", "[devices] count", "devices.count=3"),
+        ("devices.nb_workers=3", "'count'", "devices.count=3"),
+        ("n-clinets=3", "[devices] count", "devices.count=3"),
+        ("num-server-rounds=3", "'rounds'", "rounds=3"),
+        ("NumRounds=3", "'rounds'", "rounds=3"),
+        ("step.num_rounds=3", "top-level key rounds", "rounds=3"),
+        ("local.epochs=3", "'steps'", "local.steps=3"),
+        ("steps=3", "[local] steps", "local.steps=3"),
+        ("optimizer.kind=sgd", "[local] optimizer", "local.optimizer.kind=sgd"),
+        ("strategy=krum", "[aggregator] kind", "aggregator.kind=krum"),
+        ("model=cnn", "[problem] model", 'problem={kind="torch",model="cnn"}'),
+        ("downlink.model=float16", "'dtype'", "downlink.dtype=float16"),
+        ("local.batch=2", "[sampling] batch_size", "sampling.batch_size=2"),
+        ("local.batch_size=2", "[sampling] batch_size", "sampling.batch_size=2"),
+        ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
+        ("exchange.bits=1", "'preset'", "preset=sparseloco"),
+        ('preset={kind="sparseloco",values=4}', "'bits'", 'preset={kind="sparseloco",bits=4}'),
+        ('estimator={kind="ef14",error=1}', "'decay'", 'estimator={kind="ef14",decay=1}'),
+        ('estimator={kind="byz-dm21",momentum=1}', "'eta'", 'estimator={kind="byz-dm21",eta=1}'),
+        (
+            'estimator={kind="momentum",beta=0.5}',
+            "'momentum'",
+            'estimator={kind="momentum",momentum=0.5}',
+        ),
+        ("compressor.values=float16", "'dtype'", "compressor.dtype=float16"),
+        ("problem.standardise=true", "'standardize'", "problem.standardize=true"),
+        ("step.warm_up=1", "'warmup'", "step.warmup=1"),
+        ("step.Weight-Decay=0.1", "'weight_decay'", "step.weight_decay=0.1"),
+        ("compressor.type=terngrad", "'kind'", "compressor.kind=terngrad"),
+        ("nesterov=false", "[step]", "step.nesterov=false"),
+        ("aggregator.redraw=true", "[devices]", "devices.redraw=true"),
+        ("devices.start_from=x", "top level", "start_from=x"),
+        ("keep=3", "'top-k'", 'compressor={kind="top-k",keep=3}'),
+        ("aggregator.kind=FedAvg", "'mean'", "aggregator.kind=mean"),
+        ("aggregator.kind=TrimmedMean", "'trimmed-mean'", "aggregator.kind=trimmed-mean"),
+        ("aggregator.kind=centred_clipping", "'centered-clipping'", "rounds=2"),
+        ("compressor.kind=topk", "'top-k'", 'compressor={kind="top-k",keep=3}'),
+        ("compressor.kind=RandK", "'random-sparsification'", "rounds=2"),
+        ("preset=SparseLoCo", "'sparseloco'", "preset=sparseloco"),
+    ],
+)
+def test_gives_our_name(wrong: str, suggestion: str, right: str) -> None:
+    with raises("renamed") as caught:
+        read(wrong)
+
+    assert suggestion in str(caught.value)
+    read(right)
+
+
+def test_names_the_kinds_that_have_a_key() -> None:
+    with raises("unknown-name", "problem.model") as caught:
+        read("problem.model=cnn")
+
+    assert "'torch'" in str(caught.value)
+
+
+def test_suggests_only_a_similar_name() -> None:
+    near, far = (unknown("fruit", name, ["apple", "pear"]) for name in ("aple", "melon"))
+
+    assert near.code == far.code == "unknown-name"
+    assert "'apple'" in str(near)
+    assert "'apple'" not in str(far)
+
+
+@pytest.mark.parametrize(
+    ("command", "suggestion"),
+    [
+        ("comlad list rules", "'aggregators'"),
+        ("comlad run x.toml --attendance x", "'--replay'"),
+        ("comlad run x.toml --lr 0.1", "--set step.learning_rate="),
+        ("comlad run x.toml --num-clients=3", "--set devices.count="),
+        ("comlad run x.toml --rounds 3", "--set rounds="),
+        ("comlad run x.toml --per_process 3", "'--per-process'"),
+        ("comlad-server --config x.toml", "'--experiment'"),
+        ("comlad-server --address x:1", "'--listen'"),
+        ("comlad-device --address x:1", "'--server'"),
+        ("comlad-device --give-up 3", "'--connect-timeout'"),
+        ("comlad-device --batch-size 3", "[sampling] batch_size"),
+        ("comlad-byzantine --give-up 3", "'--connect-timeout'"),
+    ],
+)
+def test_gives_our_option(
+    command: str, suggestion: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    program, *arguments = command.split()
+
+    with pytest.raises(SystemExit) as caught:
+        PROGRAMS[program](arguments)
+
+    assert caught.value.code == 2
+    assert suggestion in capsys.readouterr().err.splitlines()[-1]

@@ -1,0 +1,127 @@
+"""Every row of the compatibility table is triggered, and following its fix resolves it."""
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from expected_errors import raises
+
+from comlad.config import with_assignments
+from comlad.estimators import ESTIMATORS, Plain
+from comlad.experiment import CONFLICTS, Conflict, prepare, read_experiment
+
+BASE = {
+    "rounds": 2,
+    "devices": {"count": 6},
+    "problem": {"kind": "softmax-regression"},
+    "step": {"learning_rate": 0.1},
+}
+_OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
+_PROTECTED = 'privacy={epsilon=1,mode="protected"}'
+_OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
+
+# For each feature, the assignments that switch it on.
+SETTINGS = {
+    "[audit]": "audit={}",
+    "[privacy]": "privacy.epsilon=1",
+    '[privacy] mode = "protected"': _PROTECTED,
+    "[privacy] for the devices' own data": f"privacy.epsilon=1 {_OWN_DATA}",
+    '[problem] data = "devices"': _OWN_DATA,
+    "a GPU": 'problem={kind="torch",model="mlp",device="cuda"}',
+    "[problem] all_cores": 'problem={kind="torch",model="mlp",all_cores=true}',
+    '[problem] split_among = "honest"': "problem.split_among=honest",
+    '[problem] weights = "samples"': "problem.weights=samples",
+    "a problem without per-sample gradient clipping": "problem.kind=quadratic",
+    "a variance-reduced or custom estimator": "estimator.kind=byz-vr-dm21",
+    "[coding] with redundant or redrawn tasks": "coding.load=2",
+    "DRACO": 'coding={kind="draco-repetition",load=3}',
+    "[sampling] batch_size": "sampling.batch_size=2",
+    "[local] steps > 1": "local.steps=2",
+    "[local] optimizer": _OPTIMIZER,
+    '[estimator] into = "model"': 'estimator={kind="ef14",into="model"}',
+    "a stateful estimator": "estimator.kind=momentum",
+    "a variance-reduced estimator": "estimator.kind=byz-vr-dm21",
+    "an estimator whose state the server mirrors": "estimator.kind=ef21",
+    "byz-vr-marina": "estimator.kind=byz-vr-marina",
+    "a compressor with per-device randomness": "compressor.kind=terngrad",
+    '[compressor] index = "seeded"': (
+        'compressor={kind="random-sparsification",keep=0.5,index="seeded"}'
+    ),
+    "an aggregator with a trusted device": 'aggregator={kind="monna",trusted=0}',
+    "[attack] command": 'attack={command=["./attacker"]}',
+    '[attack] target = "message"': 'attack={kind="zero",target="message"}',
+    "an omniscient attack": "attack.kind=ipm",
+    "an omniscient attack on stateful devices": f"attack.kind=ipm {_OPTIMIZER}",
+    "an omniscient attack on compressed messages": 'attack={kind="ipm",target="message"}',
+    "[devices] redraw": "devices.redraw=true",
+    "[devices] per_round": "devices.per_round=5",
+    "[devices] samples": "devices.samples=[9,9,9,9,9,9]",
+    "[devices] cap": "devices.cap=0.5",
+    "[devices] tolerate as a fraction of the samples": (
+        "devices.tolerate=0.2 problem.weights=samples"
+    ),
+    "[evaluation] gradients": "evaluation.gradients=true",
+    "the in-process engine": "",
+    "comlad kubernetes": "",
+}
+RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernetes"}
+
+
+def triggering(row: Conflict) -> dict[str, Any]:
+    settings = SETTINGS[row.a.name].split()
+    if not row.requires:
+        settings += SETTINGS[row.b.name].split()
+        settings += _OWN_DATA.split() if _PROTECTED in settings else []
+    return with_assignments(BASE, settings)
+
+
+def check(tables: dict[str, Any], runner: Any) -> None:
+    read_experiment(tables).check_compatibility(runner)
+
+
+@pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{row.a.name} + {row.b.name}")
+def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
+    tables, runner = triggering(row), RUNNERS.get(row.b.name)
+
+    with raises("conflict", row.a.key) as caught:
+        check(tables, runner)
+
+    assert str(caught.value) == str(row)
+    if found := re.match(r'set ([\w.]+ = (?:"[^"]*"|{.*}|\w+))', row.fix):
+        tables = with_assignments(tables, [found[1]])
+    elif found := re.match(r"remove \[(\w+)\]", row.fix):
+        del tables[found[1]]
+    elif found := re.match(r"remove (\w+)\.(\w+)", row.fix):
+        del tables[found[1]][found[2]]
+    else:
+        assert row.fix == "use --engine processes"
+        runner = None
+    check(tables, runner)
+
+
+@dataclass(frozen=True, slots=True)
+class Unreviewed(Plain):
+    pass
+
+
+def test_refuses_a_new_estimator_with_privacy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ESTIMATORS.builtin, "unreviewed", Unreviewed)
+
+    with raises("conflict", "estimator.kind"):
+        check(with_assignments(BASE, ["privacy.epsilon=1", "estimator.kind=unreviewed"]), None)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        f"{_OPTIMIZER} estimator.kind=ef21",
+        f"{_OPTIMIZER} estimator.kind=byz-dm21",
+        f"{_OPTIMIZER} estimator.kind=momentum",
+        f"{_OPTIMIZER} compressor.kind=terngrad",
+        f"{SETTINGS['DRACO']} sampling.batch_size=2",
+        "problem.weights=samples aggregator.kind=krum devices.tolerate=1",
+    ],
+)
+def test_accepts(settings: str) -> None:
+    prepare(read_experiment(with_assignments(BASE, settings.split())))
