@@ -28,13 +28,14 @@ def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> Conf
     names, plain = sorted(known), _normalized(name)
     key = name if what in ("key", "option") else "kind"
     spellings = {_normalized(each): each for each in names}
-    advice = _advice(what, names, table) | {a: f"use {b!r}" for a, b in spellings.items()}
+    advice = _advice(what, name, names, table) | {a: f"use {b!r}" for a, b in spellings.items()}
+    if plain in advice:
+        return ConfigError(f"unknown {what} {name!r}; {advice[plain]}", key=key, code="renamed")
     near = get_close_matches(plain, spellings, 1)
     # A misspelled alias must be a close match, and closer than any known name.
-    best = get_close_matches(plain, advice, 1, cutoff=0.8)
-    if plain in advice or best not in ([], near):
-        message = f"unknown {what} {name!r}; {advice[plain if plain in advice else best[0]]}"
-        return ConfigError(message, key=key, code="renamed")
+    if (best := get_close_matches(plain, advice, 1, cutoff=0.8)) not in ([], near):
+        message = f"unknown {what} {name!r}; {advice[best[0]]}"
+        return ConfigError(message, key=key, code="unknown-name")
     hint = f"did you mean {spellings[near[0]]!r}? Choose" if near else "choose"
     choices = f"{hint} from {', '.join(names)}" if names else "there are none"
     return ConfigError(f"unknown {what} {name!r}; {choices}", key=key, code="unknown-name")
@@ -61,14 +62,15 @@ def _normalized(name: str) -> str:
     return re.sub(r"is(?=e|ation)", "iz", name).replace("our", "or").replace("tred", "tered")
 
 
-def _advice(what: str, known: Collection[str], table: str) -> dict[str, str]:
+def _advice(what: str, name: str, known: Collection[str], table: str) -> dict[str, str]:
     """The replacement for each normalized alias, as the end of an error message."""
     aliases = read_toml(Path(__file__).with_name("_aliases.toml"))
     advice: dict[str, str] = {}
     for row in aliases["key"] if what in ("key", "option") else ():
         home, _, key = (first := row["new"][0]).rpartition(".")
         place = f"[{home}] {key}" if home else f"the top-level key {key}"
-        names = [_normalized(old) for old in (*row["old"], key) if old != "kind"]
+        # A valid key in the wrong table is not an alias: `read_experiment` finds its table.
+        names = [*map(_normalized, row["old"] + ([] if key in (name, "kind") else [key]))]
         if local := [key for key in _keys_for(table, row["new"]) if key in known]:
             advice |= dict.fromkeys(names, f"use {local[0]!r}{_note(row)}")
         elif not table or home != table:  # otherwise the chosen kind has no such key

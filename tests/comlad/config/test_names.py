@@ -77,18 +77,17 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("local.optimizer.lr=1", "'learning_rate'", "local.optimizer.learning_rate=1"),
         ("num_clients=3", "[devices] count", "devices.count=3"),
         ("devices.nb_workers=3", "'count'", "devices.count=3"),
-        ("n-clinets=3", "[devices] count", "devices.count=3"),
         ("num-server-rounds=3", "'rounds'", "rounds=3"),
         ("NumRounds=3", "'rounds'", "rounds=3"),
         ("step.num_rounds=3", "top-level key rounds", "rounds=3"),
         ("local.epochs=3", "'steps'", "local.steps=3"),
-        ("steps=3", "[local] steps", "local.steps=3"),
+        ("steps=3", "[local]", "local.steps=3"),
         ("optimizer.kind=sgd", "[local] optimizer", "local.optimizer.kind=sgd"),
         ("strategy=krum", "[aggregator] kind", "aggregator.kind=krum"),
         ("model=cnn", "[problem] model", 'problem={kind="torch",model="cnn"}'),
         ("downlink.model=float16", "'dtype'", "downlink.dtype=float16"),
         ("local.batch=2", "[sampling] batch_size", "sampling.batch_size=2"),
-        ("local.batch_size=2", "[sampling] batch_size", "sampling.batch_size=2"),
+        ("local.batch_size=2", "[sampling]", "sampling.batch_size=2"),
         ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
         ("exchange.bits=1", "'preset'", "preset=sparseloco"),
         ('preset={kind="sparseloco",values=4}', "'bits'", 'preset={kind="sparseloco",bits=4}'),
@@ -129,6 +128,13 @@ def test_names_the_kinds_that_have_a_key() -> None:
         read("problem.model=cnn")
 
     assert "'torch'" in str(caught.value)
+
+
+def test_recognizes_a_misspelled_alias() -> None:
+    with raises("unknown-name", "n-clinets") as caught:
+        read("n-clinets=3")
+
+    assert "[devices] count" in str(caught.value)
 
 
 def test_suggests_only_a_similar_name() -> None:

@@ -1,4 +1,4 @@
-"""A subclass of any part is used and named in the results, or refused."""
+"""A subclass of any component is used and named in the results, or refused."""
 
 from pathlib import Path
 from textwrap import indent
@@ -111,54 +111,54 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("part", "body", "assignments", "reason"),
+    ("part", "body", "assignments", "fact"),
     [
-        ("aggregator mean", SPY.format(method="column_rule"), [], "must replace __call__ too"),
-        ("attack sign-flip", "factor = -9.0", [], "factor = -9.0, which has no effect"),
+        ("aggregator mean", SPY.format(method="column_rule"), [], "__call__"),
+        ("attack sign-flip", "factor = -9.0", [], "factor = -9.0"),
         (
             "attack sign-flip",
             "def __call__(self, view): return view.honest_vectors[0]",
             ["estimator.kind=momentum"],
-            "must have uses_honest_vectors = True",
+            "uses_honest_vectors = True",
         ),
         (
             "estimator plain",
             "def commit(self, residual, decoded, state): return {'error': residual - decoded}",
             [],
-            r"must be at least StateSize\(server=0, device=1\)",
+            r"StateSize\(server=0, device=1\)",
         ),
         (
             "estimator plain",
             "def sends_uncompressed(self, full_round, first): return first",
             [],
-            "must have a state",
+            "state_size",
         ),
         (
             "problem least-squares",
             OBJECTIVE,
             ["sampling.batch_size=1"],
-            "replace sampled_gradients too",
+            "sampled_gradients",
         ),
         (
             "problem softmax-regression",
             "def load(self, subsets, seed): ...",
             ["problem.data=devices", "problem.shape=[4]", "problem.classes=2", "coding.load=1"],
-            "must replace preprocessed instead",
+            "preprocessed",
         ),
     ],
 )
 def test_refuses_what_would_be_ignored(
-    part: str, body: str, assignments: list[str], reason: str, directory: Path
+    part: str, body: str, assignments: list[str], fact: str, directory: Path
 ) -> None:
     key, kind = part.split()
     table = derived(directory, f"{key}s", kind, body)
 
-    with pytest.raises(ConfigError, match=reason):
+    with pytest.raises(ConfigError, match=fact):
         list(simulate(small(*assignments, **{key: table})))
 
 
 def test_refuses_a_first_stage_whose_read_would_be_ignored(directory: Path) -> None:
     first = derived(directory, "compressors", "top-k", SPY.format(method="read"))
 
-    with pytest.raises(ConfigError, match="must replace read_indices too"):
+    with pytest.raises(ConfigError, match="read_indices"):
         small(compressor=[first, {"kind": "terngrad"}])

@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
-from samples import config_error, first_plan, name_of, payloads_for
+from expected_errors import raises
+from samples import first_plan, name_of, payloads_for
 
 from comlad.aggregation import aggregate
 from comlad.coding import Cyclic
@@ -116,7 +117,8 @@ def test_says_what_each_device_has(change: str, subsets: int, holders: str) -> N
 def test_refuses_keys_that_need_fixed_subsets(key: str) -> None:
     tables = with_assignments(KRUM, ["coding.load=2", f"problem.{key}"])
 
-    assert "unless each device keeps one subset" in config_error(tables)
+    with raises("conflict", f"problem.{key.partition('=')[0]}"):
+        read_experiment(tables)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +148,7 @@ def test_warns_of_a_robust_rule_without_an_f() -> None:
 
     (warning,) = experiment_warnings(read_experiment(tables | {"devices": {"count": 12}}))
 
-    assert "the rule expects f = 0" in warning
+    assert "devices.tolerate" in warning
 
 
 @pytest.mark.parametrize(

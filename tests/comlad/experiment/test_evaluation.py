@@ -2,7 +2,8 @@
 
 import numpy as np
 import pytest
-from samples import config_error, small, tables
+from expected_errors import raises
+from samples import small
 
 from comlad.experiment import Prepared
 from comlad.runs import Evaluation
@@ -60,13 +61,7 @@ def test_does_not_copy_the_data_to_use_all_samples(samples: object) -> None:
     assert prepared.experiment.evaluation.samples == "all"
 
 
-@pytest.mark.parametrize(
-    ("assignment", "message"),
-    [
-        ("evaluation.every=0", "[evaluation] every = 0: must be at least 1 round"),
-        ("evaluation.distances=0", "[evaluation] distances = 0: must be at least 1 round"),
-        ("evaluation.samples=0", '[evaluation] samples = 0: must be at least 1 sample, or "all"'),
-    ],
-)
-def test_names_what_is_wrong(assignment: str, message: str) -> None:
-    assert config_error(tables(assignment)) == message
+@pytest.mark.parametrize("key", ["evaluation.every", "evaluation.distances", "evaluation.samples"])
+def test_refuses_zero(key: str) -> None:
+    with raises("invalid-value", key):
+        small(f"{key}=0")

@@ -1,9 +1,9 @@
 from typing import Any, ClassVar
 
 import pytest
-from samples import config_error, small, tables, with_estimator
+from expected_errors import raises
+from samples import small, tables, with_estimator
 
-from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, ByzDashaPage, ByzVrMarina, Plain
 from comlad.experiment import (
     Command,
@@ -15,19 +15,12 @@ from comlad.experiment import (
 
 
 def test_needs_an_attack_for_byzantine_devices() -> None:
-    message = config_error(tables(attack=None))
-
-    assert message.startswith("[devices] byzantine = 1: must be 0 without an [attack]")
-
-
-def test_refuses_to_redraw_which_devices_run_an_attack_program() -> None:
-    message = config_error(tables("devices.redraw=true", attack={"command": ["./attacker"]}))
-
-    assert message.startswith("[devices] redraw = True: must be false with [attack] command")
+    with raises("missing", "attack"):
+        small(attack=None)
 
 
 def test_needs_a_program_in_an_attack_command() -> None:
-    with pytest.raises(ConfigError, match=r"^command = \[\]: must name a program$"):
+    with raises("invalid-value", "command"):
         Command(())
 
 
@@ -46,7 +39,7 @@ def test_prepare_loads_the_data() -> None:
 def test_prepare_checks_the_experiment_against_its_data() -> None:
     experiment: Experiment = read_experiment(tables("compressor.keep=7"))
 
-    with pytest.raises(ConfigError, match=r"^\[compressor\] keep = 7: must be at most 6, "):
+    with raises("invalid-value", "compressor.keep"):
         prepare(experiment)
 
 

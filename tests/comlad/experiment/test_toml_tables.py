@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import repeatable, tables
@@ -23,7 +24,6 @@ from comlad.compression import (
     TopK,
 )
 from comlad.engine import Devices
-from comlad.errors import ConfigError
 from comlad.estimators import (
     ByzDashaPage,
     ByzDm21,
@@ -323,11 +323,11 @@ class TestNewKind:
     def test_keeps_and_checks_what_the_same_command_sets(self, tmp_path: Path, first: int) -> None:
         assignments = ["attack.factor=3", "attack.kind=alie"]
 
-        with pytest.raises(ConfigError, match=r"kind 'alie'\) unknown key 'factor'"):
+        with raises("unknown-name", "attack.factor"):
             self.read(tmp_path, assignments[first], assignments[1 - first])
 
     def test_does_not_hide_a_misspelt_key(self, tmp_path: Path) -> None:
-        with pytest.raises(ConfigError, match="unknown key 'fcator'"):
+        with raises("unknown-name", "attack.fcator"):
             self.read(tmp_path, "attack.kind=alie", attack={"kind": "sign-flip", "fcator": 1})
 
     def test_can_be_a_file_beside_the_experiment(self, tmp_path: Path) -> None:
