@@ -121,12 +121,11 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         return _read_experiment(tables, directory)
     except ConfigError as error:
         table, _, key = error.key.rpartition(".")
-        homes = _tables_with(key, tables, directory) if error.code == "unknown-name" else {}
-        if not homes or homes.get(table) == f"[{table}]":
+        homes = _tables_with(error.key, tables, directory) if error.code == "unknown-name" else {}
+        if not homes or f"[{table}]" in homes.values():
             raise
-        advice = homes.get(table) or " or ".join(homes.values())
         raise ConfigError(
-            f"unknown key {error.key!r}; {key} belongs in {advice}",
+            f"unknown key {error.key!r}; {key} belongs in {' or '.join(homes.values())}",
             key=error.key,
             code=error.code if table in homes else "renamed",
         ) from error
@@ -302,7 +301,8 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
 
 
 def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None) -> dict[str, str]:
-    """Describe the tables that accept a key, preferring those whose chosen kind accepts it."""
+    """Describe the tables that accept a misplaced key, given as "table.key"."""
+    table, _, key = key.rpartition(".")
     homes, other_kinds = {}, {}
     for name, cls in ({"": _TopLevelKeys} | _SETTINGS).items():
         if key in _field_names(cls):
@@ -312,6 +312,8 @@ def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None
             homes[name] = f"[{name}]"
         elif kinds := [kind for kind, cls in registry.builtin.items() if key in _field_names(cls)]:
             other_kinds[name] = f"[{name}] with kind {' or '.join(map(repr, kinds))}"
+    if own := homes.get(table) or other_kinds.get(table):
+        return {table: own}
     return homes or other_kinds
 
 
