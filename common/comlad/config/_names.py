@@ -58,7 +58,7 @@ class OptionParser(ArgumentParser):
 
 def _normalized(name: str) -> str:
     """The name without case, separators, British spelling and prefixes such as "num_"."""
-    name = re.sub(r"^-*(num|nb|n|number.of)[-_]|[-_. ]", "", name.lower())
+    name = re.sub(r"^-*(number.?of|num|nb?[-_])|[-_. ]", "", name.lower())
     return re.sub(r"is(?=e|ation)", "iz", name).replace("our", "or").replace("tred", "tered")
 
 
@@ -73,7 +73,7 @@ def _advice(what: str, name: str, known: Collection[str], table: str) -> dict[st
         names = [*map(_normalized, row["old"] + ([] if key in (name, "kind") else [key]))]
         if local := [key for key in _keys_for(table, row["new"]) if key in known]:
             advice |= dict.fromkeys(names, f"use {local[0]!r}{_note(row)}")
-        elif not table or home != table:  # otherwise the chosen kind has no such key
+        elif not (row.get("here") or (table and home == table)):
             text = f"set {place} in the experiment file" if what == "option" else f"use {place}"
             text = f"use --set {first}=VALUE" if "--set" in known else text
             advice = dict.fromkeys(names, text + _note(row)) | advice

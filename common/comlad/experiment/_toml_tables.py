@@ -303,7 +303,7 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
 def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None) -> dict[str, str]:
     """Describe the tables that accept a misplaced key, given as "table.key"."""
     table, _, key = key.rpartition(".")
-    homes, other_kinds = {}, {}
+    homes = {}
     for name, cls in ({"": _TopLevelKeys} | _SETTINGS).items():
         if key in _field_names(cls):
             homes[name] = f"[{name}]" if name else "the top level of the file"
@@ -311,10 +311,8 @@ def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None
         if key in _parameters(name, tables.get(name, {}), directory):
             homes[name] = f"[{name}]"
         elif kinds := [kind for kind, cls in registry.builtin.items() if key in _field_names(cls)]:
-            other_kinds[name] = f"[{name}] with kind {' or '.join(map(repr, kinds))}"
-    if own := homes.get(table) or other_kinds.get(table):
-        return {table: own}
-    return homes or other_kinds
+            homes[name] = f"[{name}] with kind {' or '.join(map(repr, kinds))}"
+    return {table: homes[table]} if table in homes else homes
 
 
 def _field_names(cls: Any) -> set[str]:
