@@ -63,12 +63,14 @@ def error_context(place: str) -> Iterator[None]:
         outer, key = _dotted(place), error.key
         if outer and not key.startswith("--") and key.partition(".")[0] != outer:
             key = f"{outer}.{key}" if key else outer
-        raise ConfigError(f"{place} {error}", key=key, code=error.code) from error
+        # These messages do not continue the sentence, as in "before: unknown preaggregator".
+        colon = ":" * (error.code in ("unknown-name", "renamed") and place[-1] not in "]):")
+        raise ConfigError(f"{place}{colon} {error}", key=key, code=error.code) from error
 
 
 def _dotted(place: str) -> str:
     """The key "coding.load" for "[coding] load"; empty if the place is not a key or an option."""
-    found = re.fullmatch(r"(?:\[+([\w.]+)\]+ ?)?([\w.-]*)", place)
+    found = re.fullmatch(r"(?:\[+([\w.]+)\]+ ?)?([\w.-]*)(?: = .*:)?", place)
     return ".".join(filter(None, found.groups())) if found else ""
 
 

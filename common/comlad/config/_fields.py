@@ -115,7 +115,8 @@ def _is_nested(hint: Any) -> bool:
 def _describe(hint: Any) -> str:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
-        return " or ".join(_describe(option) for option in arguments if option is not NoneType)
+        omitted = (NoneType, int) if float in arguments else (NoneType,)
+        return " or ".join(_describe(option) for option in arguments if option not in omitted)
     if origin is Literal:
         return "one of " * (len(arguments) > 1) + ", ".join(map(repr, arguments))
     if origin is tuple:

@@ -51,7 +51,7 @@ def load_parts(tables: Any, directory: PurePath | None = None) -> Any:
 
     def load(key: str, reference: str) -> str:
         path, name = _split(key, reference)
-        with error_context(key), error_context(f"= {reference!r}:"):
+        with error_context(f"{key} = {reference!r}:"):
             return _load(key, (directory or Path()) / path, name)
 
     return _replace_references(tables, load)

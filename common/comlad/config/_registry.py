@@ -137,7 +137,7 @@ class Registry(Generic[T]):
 
     def _checked(self, kind: str, component: object) -> type[T]:
         """Return the class if it is a dataclass with all methods of the protocol."""
-        with error_context("kind"), error_context(f"= {kind!r}:"):
+        with error_context(f"kind = {kind!r}:"):
             if not (isinstance(component, type) and is_dataclass(component)):
                 raise ConfigError(f"{component!r} is not a dataclass", code="wrong-type")
             _check_methods(component, self.protocol)

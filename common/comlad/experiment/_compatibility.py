@@ -324,7 +324,7 @@ CONFLICTS = (
     Conflict(
         _OWN_MODEL,
         _OPTIMIZER,
-        "only an optimizer's updates are differences of models",
+        "without one, an update is a gradient instead of a model difference",
         'set estimator.into = "update"',
         requires=True,
     ),

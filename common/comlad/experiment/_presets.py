@@ -213,9 +213,8 @@ def _with_common_defaults(
     bits = preset.downlink_bits or max(preset.bits, 8 if has_momentum else 1)
     own = given.tables.get("downlink", {})
     downlink: Table = {"delta": True} if bits == 32 and "keep" not in own else {"bits": bits}
-    has_attack, own_estimator = (
-        "kind" in given.tables.get(each, {}) for each in ("attack", "estimator")
-    )
+    has_attack = "kind" in given.tables.get("attack", {})
+    own_estimator = "kind" in given.tables.get("estimator", {})
     return {
         "attack": {"replaces": "message"} if has_attack and not own_estimator else {},
         "devices": _DEADLINE,

@@ -198,14 +198,8 @@ def fixed_settings(experiment: Experiment) -> dict[str, Any]:
         del tables[key]
     # If rounds are skipped, the quorum affects the model.
     skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
-    for key in (
-        "deadline_s",
-        "too_few",
-        "repeats",
-        "samples",
-        "cap",
-        *(() if skips else ["quorum"]),
-    ):
+    closing = "deadline_s", "too_few", "repeats", *(() if skips else ["quorum"])
+    for key in (*closing, "samples", "cap"):
         tables["devices"].pop(key, None)
     return tables
 

@@ -154,10 +154,8 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     if kind not in _COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
     n, f = experiment.devices.participants, experiment.devices.tolerated_per_round
-    rng, density = (
-        run_generator(0, Stream.DATA),
-        first.kept_count(prepared.method.width) / prepared.method.width,
-    )
+    rng, width = run_generator(0, Stream.DATA), prepared.method.width
+    density = first.kept_count(width) / width
     vectors = (rng.random((n, 500)) < density) * 1.0
     vectors[0, 0] = 1  # at least one coordinate is sent
     aggregate = experiment.aggregator(vectors, Context(f, rng, tuple(range(n))))

@@ -10,17 +10,13 @@ from command_lines import PROGRAMS
 from expected_errors import raises
 
 import comlad.config
+from comlad.audit import Audit
 from comlad.config import read_toml, unknown, with_assignments
-from comlad.experiment import (
-    Audit,
-    Devices,
-    Downlink,
-    Evaluation,
-    Local,
-    Privacy,
-    Sampling,
-    read_experiment,
-)
+from comlad.engine import Devices
+from comlad.experiment import read_experiment
+from comlad.method import Downlink, Local, Sampling
+from comlad.privacy import Privacy
+from comlad.runs import Evaluation
 from comlad.steps import Optimizer
 from comlad_lab.listing import REGISTRIES
 

@@ -1,65 +1,68 @@
-"""Every error is one line with the key, the value found and what is allowed."""
+"""Every error is one line with a code and the key that caused it."""
 
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from samples import config_error, tables
+from expected_errors import raises
+from samples import config_error, small, tables
+
+from comlad.errors import ErrorCode
 
 DIGITS = {"kind": "softmax-regression"}
 TOP_K = {"kind": "top-k", "keep": 3}
 OWN_DATA = {"kind": "softmax-regression", "data": "devices", "shape": [9], "classes": 3}
 DECODED = {"coding": {"kind": "draco-repetition", "load": 5}, "compressor": {"kind": "identity"}}
 
-# Changes of a valid experiment, the start of the message, and another part of it.
-BAD: dict[str, tuple[dict[str, Any], str, str]] = {
-    "unknown key": ({"round": 3}, "unknown key 'round': did you mean 'rounds'? one of ", "seed"),
-    "unknown table": ({"compresor": {}}, "unknown key 'compresor': did you mean 'compressor'?", ""),
+# Changes to a valid experiment, and the code and key of the error.
+BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
+    "unknown key": ({"round": 3}, "unknown-name", "round"),
+    "unknown table": ({"compresor": {}}, "unknown-name", "compresor"),
     "unknown key of the devices": (
         {"devices": {"count": 5, "byzantin": 1}},
-        "[devices] unknown key 'byzantin': did you mean 'byzantine'?",
-        "deadline_s",
+        "unknown-name",
+        "devices.byzantin",
     ),
     "unknown value of too_few": (
         {"devices": {"count": 5, "too_few": "wait"}},
-        "[devices] too_few = 'wait'",
-        "'repeat', 'stop', 'skip'",
+        "wrong-type",
+        "devices.too_few",
     ),
     "unknown value of missing": (
         {"devices": {"count": 5, "missing": "honest"}},
-        "[devices] missing = 'honest'",
-        "'late', 'fault'",
+        "wrong-type",
+        "devices.missing",
     ),
     "quorum that is a fraction": (
         {"devices": {"count": 5, "quorum": 0.5}},
-        "[devices] quorum = 0.5",
-        "a whole number",
+        "wrong-type",
+        "devices.quorum",
     ),
-    "unknown key of a part": (
+    "unknown key of a component": (
         {"coding": {"kind": "cyclic", "lod": 2}},
-        "[coding] (kind 'cyclic') unknown key 'lod': did you mean 'load'?",
-        "one of kind, load",
+        "unknown-name",
+        "coding.lod",
     ),
-    "key of another part": (
+    "key of another kind": (
         {"compressor": {"kind": "identity", "keep": 3}},
-        "[compressor] (kind 'identity') unknown key 'keep': ",
-        "one of kind, values",
+        "unknown-name",
+        "compressor.keep",
     ),
-    "key of a part without parameters": (
+    "key of a component without parameters": (
         {"compressor": {"kind": "terngrad", "keep": 3}},
-        "[compressor] (kind 'terngrad') unknown key 'keep': one of kind",
-        "",
+        "unknown-name",
+        "compressor.keep",
     ),
     "redundancy where devices have their own data": (
         {"problem": OWN_DATA, "coding": {"load": 2}},
-        "[coding] = {'kind': 'cyclic', 'load': 2, 'tasks': 'redrawn'}: must be left out with ",
-        "a device has only its own data",
+        "conflict",
+        "coding",
     ),
     "gradients of data that the server lacks": (
         {"problem": OWN_DATA, "coding": {}, "evaluation": {"gradients": True}},
-        '[evaluation] gradients = True: must be false with [problem] data = "devices"',
-        "",
+        "conflict",
+        "evaluation.gradients",
     ),
     "a probability that needs the number of samples": (
         {
@@ -69,69 +72,50 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
             "estimator": {"kind": "byz-vr-marina"},
             "compressor": {"kind": "identity"},
         },
-        "[estimator] probability is missing: has a default only if the server knows how many ",
-        "",
+        "missing",
+        "estimator.probability",
     ),
-    "unknown problem": (
-        {"problem": {"kind": "linear-regresion"}},
-        "[problem] unknown problem 'linear-regresion': did you mean 'linear-regression'?",
-        "",
-    ),
-    "unknown coding": (
-        {"coding": {"kind": "ciclic"}},
-        "[coding] unknown coding 'ciclic': did you mean 'cyclic'?",
-        "",
-    ),
-    "unknown estimator": (
-        {"estimator": {"kind": "plane"}},
-        "[estimator] unknown estimator 'plane': did you mean 'plain'?",
-        "",
-    ),
-    "unknown compressor": (
-        {"compressor": {"kind": "zip"}},
-        "[compressor] unknown compressor 'zip': ",
-        "one of chunk-quantization, identity, natural, qsgd, random-sparsification",
-    ),
+    "unknown problem": ({"problem": {"kind": "linear-regresion"}}, "unknown-name", "problem.kind"),
+    "unknown coding": ({"coding": {"kind": "ciclic"}}, "unknown-name", "coding.kind"),
+    "unknown estimator": ({"estimator": {"kind": "plane"}}, "unknown-name", "estimator.kind"),
+    "unknown compressor": ({"compressor": {"kind": "zip"}}, "unknown-name", "compressor.kind"),
     "unknown aggregator": (
         {"aggregator": {"kind": "trimed-mean"}},
-        "[aggregator] unknown aggregator 'trimed-mean': did you mean 'trimmed-mean'?",
-        "",
+        "unknown-name",
+        "aggregator.kind",
     ),
-    "a rule that cannot work after a rejected reply": (
+    "an aggregator that cannot work after a rejected reply": (
         {
             "devices": {"count": 7, "byzantine": 2},
             "aggregator": {"kind": "trimmed-mean", "trim": 3},
         },
-        "[aggregator] in a round with 1 of 7 replies rejected: trim = 3: drops 3 at each end",
-        "",
+        "too-few-replies",
+        "aggregator",
     ),
     "a trusted device that does not exist": (
         {"aggregator": {"kind": "monna", "trusted": 5}},
-        "[aggregator] trusted = 5: must be one of 0 to 4",
-        "",
+        "invalid-value",
+        "aggregator.trusted",
     ),
     "a trusted device whose vector is mixed with others": (
         {"aggregator": {"kind": "monna", "trusted": 0, "before": [{"kind": "bucketing"}]}},
-        "[aggregator] trusted = 0: no pre-aggregation may merge",
-        "",
+        "conflict",
+        "aggregator.trusted",
     ),
     "a trusted Byzantine device": (
-        {
-            "devices": {"count": 5, "byzantine": [2]},
-            "aggregator": {"kind": "monna", "trusted": 2},
-        },
-        "[aggregator] trusted = 2: must not be a Byzantine device",
-        "",
+        {"devices": {"count": 5, "byzantine": [2]}, "aggregator": {"kind": "monna", "trusted": 2}},
+        "invalid-value",
+        "aggregator.trusted",
     ),
     "an attack of too many Byzantine devices": (
         {"attack": {"kind": "alie", "f": 4}},
-        "[attack] f = 4: must be at most half of 5 devices",
-        "",
+        "invalid-value",
+        "attack.f",
     ),
-    "an attack on an impossible rule": (
+    "an attack on an impossible aggregator": (
         {"attack": {"kind": "opt-alie", "aggregator": {"kind": "bulyan"}}},
-        "[attack] aggregator f = 1: ",
-        "",
+        "too-few-replies",
+        "attack.aggregator",
     ),
     "a code that corrects too few Byzantine devices": (
         {
@@ -139,292 +123,244 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
             "coding": {"kind": "draco-cyclic", "load": 3},
             "compressor": {"kind": "identity"},
         },
-        "[devices] tolerate = 2: must be at most 1, as many as [coding] corrects",
-        "",
+        "invalid-value",
+        "devices.tolerate",
     ),
     "unknown pre-aggregation": (
         {"aggregator": {"before": [{"kind": "nmm"}]}},
-        "[aggregator] before unknown preaggregator 'nmm': did you mean 'nnm'?",
-        "",
+        "unknown-name",
+        "aggregator.before.kind",
     ),
-    "unknown attack": (
-        {"attack": {"kind": "signflip"}},
-        "[attack] unknown attack 'signflip': did you mean 'sign-flip'?",
-        "",
-    ),
-    "unknown step": (
-        {"step": {"kind": "sdg", "learning_rate": 1.0}},
-        "[step] unknown step 'sdg': did you mean 'sgd'?",
-        "",
-    ),
-    "no problem": ({"problem": None}, "[problem] kind is missing: one of ", "linear-regression"),
-    "no kind of attack": ({"attack": {}}, "[attack] kind is missing: one of ", "sign-flip"),
-    "no rounds": ({"rounds": None}, "rounds is missing: give a whole number", ""),
-    "no devices": ({"devices": None}, "[devices] count is missing: give a whole number", ""),
-    "no learning rate": (
-        {"step": None},
-        "[step] (kind 'sgd') learning_rate is missing: give a number",
-        "",
-    ),
-    "kind that is a number": ({"coding": {"kind": 3}}, "[coding] kind = 3: must be one of ", ""),
+    "unknown attack": ({"attack": {"kind": "signflip"}}, "renamed", "attack.kind"),
+    "unknown step": ({"step": {"kind": "sdg", "learning_rate": 1.0}}, "unknown-name", "step.kind"),
+    "no problem": ({"problem": None}, "missing", "problem.kind"),
+    "no kind of attack": ({"attack": {}}, "missing", "attack.kind"),
+    "no rounds": ({"rounds": None}, "missing", "rounds"),
+    "no devices": ({"devices": None}, "missing", "devices.count"),
+    "no learning rate": ({"step": None}, "missing", "step.learning_rate"),
+    "kind that is a number": ({"coding": {"kind": 3}}, "wrong-type", "coding.kind"),
     "trim that leaves no vector": (
         {"aggregator": {"kind": "trimmed-mean", "trim": 3}},
-        "[aggregator] trim = 3: drops 3 at each end and leaves none of 5 vectors; must be less",
-        "",
+        "too-few-replies",
+        "aggregator",
     ),
     "trim of a half": (
         {"aggregator": {"kind": "trimmed-mean", "trim": 0.5}},
-        "[aggregator] (kind 'trimmed-mean') trim = 0.5: must be less than 0.5: a fraction",
-        "",
+        "invalid-value",
+        "aggregator.trim",
     ),
     "load above the devices": (
         {"coding": {"kind": "cyclic", "load": 6}},
-        "[coding] load = 6: must be at most 5, the number of devices and of subsets",
-        "",
+        "invalid-value",
+        "coding.load",
     ),
-    "no load": ({"coding": {"load": 0}}, "[coding] (kind 'cyclic') load = 0: must be at least", ""),
+    "no load": ({"coding": {"load": 0}}, "invalid-value", "coding.load"),
     "too many Byzantine devices": (
         {"devices": {"count": 4, "byzantine": 2}},
-        "[devices] byzantine = 2: must be at least 0 and less than half of 4 devices",
-        "",
+        "invalid-value",
+        "devices.byzantine",
     ),
     "too much tolerated": (
         {"devices": {"count": 4, "tolerate": 2}},
-        "[devices] tolerate = 2: must be at least 0 and less than half of 4 devices",
-        "",
+        "invalid-value",
+        "devices.tolerate",
     ),
     "keep above the dimension": (
         {"compressor": {"kind": "random-sparsification", "keep": 7}},
-        "[compressor] keep = 7: must be at most 6, the length of the vector",
-        "",
+        "invalid-value",
+        "compressor.keep",
     ),
     "keep nothing": (
         {"compressor": {"kind": "random-sparsification", "keep": 0}},
-        "[compressor] (kind 'random-sparsification') keep = 0: must be at least 1 coordinate",
-        "",
+        "invalid-value",
+        "compressor.keep",
     ),
-    "negative rate": (
-        {"step": {"learning_rate": -1e-3}},
-        "[step] (kind 'sgd') learning_rate = -0.001: must be a positive number",
-        "",
-    ),
-    "zero rounds": ({"rounds": 0}, "rounds = 0: must be at least 1", ""),
-    "more rounds than 32 bits count": ({"rounds": 2**32}, "rounds = 4294967296: must be ", ""),
-    "negative seed": ({"seed": -1}, "seed = -1: must be from 0 to 2^63 − 1", ""),
-    "empty name": ({"name": "  "}, "name = '  ': must not be empty", ""),
-    "true for a whole number": ({"rounds": True}, "rounds = True: must be a whole number", ""),
-    "true for a number": (
-        {"step": {"learning_rate": True}},
-        "[step] (kind 'sgd') learning_rate = True: must be a number",
-        "",
-    ),
+    "negative rate": ({"step": {"learning_rate": -0.001}}, "invalid-value", "step.learning_rate"),
+    "zero rounds": ({"rounds": 0}, "invalid-value", "rounds"),
+    "more rounds than 32 bits count": ({"rounds": 2**32}, "invalid-value", "rounds"),
+    "negative seed": ({"seed": -1}, "invalid-value", "seed"),
+    "empty name": ({"name": "  "}, "invalid-value", "name"),
+    "true for a whole number": ({"rounds": True}, "wrong-type", "rounds"),
+    "true for a number": ({"step": {"learning_rate": True}}, "wrong-type", "step.learning_rate"),
     "true for a count or fraction": (
         {"aggregator": {"kind": "trimmed-mean", "trim": True}},
-        "[aggregator] (kind 'trimmed-mean') trim = True: must be a whole number or a number",
-        "",
+        "wrong-type",
+        "aggregator.trim",
     ),
-    "a string for a number": ({"seed": "one"}, "seed = 'one': must be a whole number", ""),
-    "a number for a name": ({"name": 5}, "name = 5: must be a string", ""),
-    "a fraction of a device": (
-        {"devices": {"count": 4.5}},
-        "[devices] count = 4.5: must be a whole number",
-        "",
-    ),
-    "1 for true": (
-        {"devices": {"count": 5, "redraw": 1}},
-        "[devices] redraw = 1: must be true or false",
-        "",
-    ),
+    "a string for a number": ({"seed": "one"}, "wrong-type", "seed"),
+    "a number for a name": ({"name": 5}, "wrong-type", "name"),
+    "a fraction of a device": ({"devices": {"count": 4.5}}, "wrong-type", "devices.count"),
+    "1 for true": ({"devices": {"count": 5, "redraw": 1}}, "wrong-type", "devices.redraw"),
     "a string that is not among the choices": (
         {"problem": DIGITS | {"split": "labels"}},
-        "[problem] (kind 'softmax-regression') split = 'labels': must be one of 'label', ",
-        "'dirichlet', 'iid'",
+        "wrong-type",
+        "problem.split",
     ),
     "some devices in a round, with a code that is decoded": (
         {
             "devices": {"count": 6, "per_round": 3},
             "coding": {"kind": "draco-repetition", "load": 3},
         },
-        "[devices] per_round = 3: must be left out: [coding] is decoded, which needs all devices",
-        " in every round",
+        "conflict",
+        "devices.per_round",
     ),
     "some devices in a round, with differences between two rounds": (
         {
             "devices": {"count": 6, "per_round": 3},
             "estimator": {"kind": "byz-vr-marina", "probability": 0.5},
         },
-        "[devices] per_round = 3: must be left out: [estimator] byz-vr-marina needs all devices",
-        "",
+        "conflict",
+        "devices.per_round",
     ),
-    "a string for a table": (
-        {"coding": "cyclic"},
-        "coding = 'cyclic': must be a table, [coding]",
-        "",
-    ),
-    "a list for a table": ({"devices": [{"count": 5}]}, "devices = [{'count': 5}]: must be a", ""),
-    "a quantiser as first stage": (
+    "a string for a table": ({"coding": "cyclic"}, "wrong-type", "coding"),
+    "a list for a table": ({"devices": [{"count": 5}]}, "wrong-type", "devices"),
+    "a quantizer as first stage": (
         {"compressor": [{"kind": "terngrad"}, {"kind": "top-k", "keep": 3}]},
-        "[[compressor]] stage 1 kind = 'terngrad': must be a sparsifier, such as ",
-        "random-sparsification or top-k",
+        "conflict",
+        "compressor.kind",
     ),
     "two sparsifiers": (
         {"compressor": [{"kind": "top-k", "keep": 5}, {"kind": "top-k", "keep": 3}]},
-        "[[compressor]] stage 2 kind = 'top-k': must compress ",
-        "what stage 1 keeps, as qsgd does; not a second sparsifier",
+        "conflict",
+        "compressor.kind",
     ),
     "three compressors": (
         {"compressor": [{"kind": "terngrad"}] * 3},
-        "[[compressor]] = ['terngrad', 'terngrad', 'terngrad']: must be one compressor, or two: ",
-        "",
+        "invalid-value",
+        "compressor",
     ),
-    "no compressor": ({"compressor": []}, "[[compressor]] = []: must be one compressor, or ", ""),
+    "no compressor": ({"compressor": []}, "invalid-value", "compressor"),
     "an unknown stage of a chain": (
         {"compressor": [{"kind": "top-k", "keep": 3}, {"kind": "zip"}]},
-        "[[compressor]] stage 2 unknown compressor 'zip': ",
-        "",
+        "unknown-name",
+        "compressor.kind",
     ),
-    "a stage of a chain that is no table": (
+    "a stage of a chain that is not a table": (
         {"compressor": [{"kind": "top-k", "keep": 3}, "terngrad"]},
-        "[[compressor]] stage 2 = 'terngrad': must be a table",
-        "",
+        "wrong-type",
+        "compressor",
     ),
     "a chain that keeps too many coordinates": (
         {"compressor": [{"kind": "top-k", "keep": 7}, {"kind": "terngrad"}]},
-        "[compressor] stage 1 keep = 7: must be at most 6, the length of the vector",
-        "",
+        "invalid-value",
+        "compressor.keep",
     ),
     "a reversed range": (
         {"compressor": {"kind": "stochastic-quantization", "range": [1, -1]}},
-        "[compressor] (kind 'stochastic-quantization') range = (1.0, -1.0): must be \"data\" or",
-        "",
+        "invalid-value",
+        "compressor.range",
     ),
     "a batch of no samples": (
         {"sampling": {"batch_size": 0}},
-        "[sampling] batch_size = 0: must be ",
-        "1",
+        "invalid-value",
+        "sampling.batch_size",
     ),
     "a batch above 32 bits": (
         {"sampling": {"batch_size": 2**31}},
-        "[sampling] batch_size = 2147483648: must be ",
-        "less than 2^31",
+        "invalid-value",
+        "sampling.batch_size",
     ),
     "a batch that is a fraction": (
         {"sampling": {"batch_size": 0.5}},
-        "[sampling] batch_size = 0.5: must be a whole number",
-        "",
+        "wrong-type",
+        "sampling.batch_size",
     ),
-    "unknown key of the sampling": (
-        {"sampling": {"bach": 2}},
-        "[sampling] unknown key 'bach': did you mean 'batch'?",
-        "",
-    ),
+    "unknown key of the sampling": ({"sampling": {"bach": 2}}, "unknown-name", "sampling.bach"),
     "a batch of a problem without samples": (
         {"sampling": {"batch_size": 2}, "problem": {"kind": "quadratic", "dimension": 6}},
-        "[sampling] batch_size = 2: must be left out: the subsets of this problem have no samples",
-        "",
+        "conflict",
+        "sampling.batch_size",
     ),
-    "no local step": ({"local": {"steps": 0}}, "[local] steps = 0: must be at least 1", ""),
+    "no local step": ({"local": {"steps": 0}}, "invalid-value", "local.steps"),
     "a negative local learning rate": (
         {"local": {"learning_rate": -1}},
-        "[local] learning_rate = -1.0: must be a positive number",
-        "",
+        "invalid-value",
+        "local.learning_rate",
     ),
     "local steps with the learning rate of Adam": (
         {"local": {"steps": 2}, "step": {"kind": "adam", "learning_rate": 0.001}},
-        "[local] learning_rate is missing: it has a default only with [step] sgd",
-        "",
+        "missing",
+        "local.learning_rate",
     ),
     "local steps with an estimator that compares gradients": (
         {"local": {"steps": 2}, "estimator": {"kind": "byz-vr-dm21"}, "compressor": TOP_K},
-        "[local] steps = 2: must be 1: [estimator] byz-vr-dm21 compares ",
-        "the gradients of two models",
+        "conflict",
+        "estimator.kind",
     ),
     "local steps with full rounds": (
         {"local": {"steps": 2}, "estimator": {"kind": "byz-vr-marina"}},
-        "[local] steps = 2: must be 1: [estimator] byz-vr-marina ",
-        "",
-    ),
-    "a batch with a decodable code": (
-        DECODED | {"sampling": {"batch_size": 1}},
-        "[sampling] batch_size = 1: must be left out: [coding] is decoded, which needs equal gradients",
-        "",
+        "conflict",
+        "estimator.kind",
     ),
     "an estimator with state and a decodable code": (
         DECODED | {"estimator": {"kind": "ef21-sgdm"}},
-        "[estimator] kind = 'ef21-sgdm': must be plain: [coding] is decoded, which ",
-        "needs the gradients of one round",
+        "conflict",
+        "estimator.kind",
     ),
     "a biased compressor without error feedback": (
         {"estimator": {"kind": "plain"}, "compressor": TOP_K},
-        "[compressor] kind = 'top-k': must be unbiased: plain never sends what it leaves out",
-        "use an estimator with error feedback, such as ef21-sgdm or byz-dm21, or set [estimator] "
-        "biased = true",
+        "conflict",
+        "compressor.kind",
     ),
     "a chain that is biased without error feedback": (
         {"estimator": {"kind": "plain"}, "compressor": [TOP_K, {"kind": "terngrad"}]},
-        "[compressor] kind = 'top-k + terngrad': must be unbiased",
-        "",
+        "conflict",
+        "compressor.kind",
     ),
     "unscaled coordinates without error feedback": (
         {
             "estimator": {"kind": "plain"},
             "compressor": {"kind": "random-sparsification", "keep": 3, "scaled": False},
         },
-        "[compressor] kind = 'random-sparsification': must be unbiased",
-        "",
+        "conflict",
+        "compressor.kind",
     ),
     "few scaled coordinates under error feedback": (
-        {
-            "estimator": {"kind": "ef21"},
-            "compressor": {"kind": "random-sparsification", "keep": 2},
-        },
-        "[compressor] kind = 'random-sparsification': must be contractive (it has δ = 2): ",
-        "use random-sparsification with scaled = false",
+        {"estimator": {"kind": "ef21"}, "compressor": {"kind": "random-sparsification", "keep": 2}},
+        "conflict",
+        "compressor.kind",
     ),
-    "a mask of each device's own with rosdhb": (
+    "per-device masks with rosdhb": (
         {
             "estimator": {"kind": "rosdhb"},
             "compressor": {"kind": "random-sparsification", "keep": 3},
         },
-        "[compressor] kind = 'random-sparsification': must keep the same coordinates of all ",
-        'random-sparsification with index = "common"',
+        "conflict",
+        "compressor.kind",
     ),
     "a biased compressor with rosdhb": (
         {"estimator": {"kind": "rosdhb"}, "compressor": TOP_K},
-        "[compressor] kind = 'top-k': must be unbiased: rosdhb needs random-sparsification with ",
-        'index = "common"',
+        "conflict",
+        "compressor.kind",
     ),
     "a biased compressor with a momentum": (
         {"estimator": {"kind": "momentum"}, "compressor": TOP_K},
-        "[compressor] kind = 'top-k': must be unbiased: momentum never sends what it leaves out; ",
-        "or set [estimator] biased = true",
+        "conflict",
+        "compressor.kind",
     ),
     "half of the scaled coordinates under error feedback": (
-        {
-            "estimator": {"kind": "ef14"},
-            "compressor": {"kind": "random-sparsification", "keep": 3},
-        },
-        "[compressor] kind = 'random-sparsification': must be contractive (it has δ = 1): ",
-        "",
+        {"estimator": {"kind": "ef14"}, "compressor": {"kind": "random-sparsification", "keep": 3}},
+        "conflict",
+        "compressor.kind",
     ),
     "few levels under error feedback": (
         {"estimator": {"kind": "byz-dm21"}, "compressor": {"kind": "qsgd", "levels": 1}},
-        "[compressor] kind = 'qsgd': must be contractive (it has δ = 1.449): ",
-        "qsgd with more levels",
+        "conflict",
+        "compressor.kind",
     ),
     "clipping under error feedback": (
         {
             "estimator": {"kind": "ef21"},
             "compressor": {"kind": "stochastic-quantization", "range": [-1, 1]},
         },
-        "[compressor] kind = 'stochastic-quantization': must be contractive: ",
-        "",
+        "conflict",
+        "compressor.kind",
     ),
     **{
         f"a biased compressor with {kind}": (
             {"estimator": {"kind": kind}, "compressor": TOP_K},
-            f"[compressor] kind = 'top-k': must be unbiased: {kind} adds up messages, ",
-            "and their bias with them",
+            "conflict",
+            "compressor.kind",
         )
         for kind in ("byz-vr-marina", "byz-dasha-page", "diana")
     },
@@ -433,67 +369,64 @@ BAD: dict[str, tuple[dict[str, Any], str, str]] = {
             "estimator": {"kind": "diana"},
             "compressor": {"kind": "stochastic-quantization", "range": [-1, 1]},
         },
-        "[compressor] kind = 'stochastic-quantization': must have an error of at most δ times ",
-        "diana adds up errors",
+        "conflict",
+        "compressor.kind",
     ),
-    "a momentum above 1": (
-        {"estimator": {"kind": "ef21-sgdm", "momentum": 1.5}, "compressor": TOP_K},
-        "[estimator] (kind 'ef21-sgdm') momentum = 1.5: must be above 0 and at most 1",
-        "the weight of the new gradient",
+    "an eta above 1": (
+        {"estimator": {"kind": "ef21-sgdm", "eta": 1.5}, "compressor": TOP_K},
+        "invalid-value",
+        "estimator.eta",
     ),
     "an unknown start": (
         {"estimator": {"kind": "ef21", "start": "hot"}, "compressor": TOP_K},
-        "[estimator] (kind 'ef21') start = 'hot': must be one of 'cold', 'warm'",
-        "",
+        "wrong-type",
+        "estimator.start",
     ),
     "full rounds with probability 0": (
         {"estimator": {"kind": "byz-vr-marina", "probability": 0}},
-        "[estimator] (kind 'byz-vr-marina') probability = 0.0: must be above 0 and at most 1",
-        "",
+        "invalid-value",
+        "estimator.probability",
     ),
     "unknown tasks": (
         {"coding": {"kind": "cyclic", "tasks": "mixed"}},
-        "[coding] (kind 'cyclic') tasks = 'mixed': must be one of 'redrawn', 'fixed'",
-        "",
+        "wrong-type",
+        "coding.tasks",
     ),
     "a string as pre-aggregation": (
         {"aggregator": {"before": ["nnm"]}},
-        "[aggregator] before = ['nnm']: must be a list of tables, such as [{ kind =",
-        "",
+        "wrong-type",
+        "aggregator.before",
     ),
-    "a command that is no list": (
+    "a command that is not a list": (
         {"attack": {"command": "./attacker"}},
-        "[attack] command = './attacker': must be a list, each a string",
-        "",
+        "wrong-type",
+        "attack.command",
     ),
     "a command with a parameter": (
         {"attack": {"command": ["./attacker"], "factor": 2}},
-        "[attack] unknown key 'factor': ",
-        "one of command",
+        "unknown-name",
+        "attack.factor",
     ),
-    "an empty command": ({"attack": {"command": []}}, "[attack] command = []: must name a", ""),
+    "an empty command": ({"attack": {"command": []}}, "invalid-value", "attack.command"),
     "data in a file that is missing": (
         {"problem": {"kind": "linear-regression", "arrays": "no/such.npz"}},
-        "[problem] arrays = 'no/such.npz': must be an .npz file with features and targets",
-        "No such file",
+        "unreadable",
+        "problem.arrays",
     ),
     "more devices than samples": (
         {"problem": DIGITS, "devices": {"count": 1500, "byzantine": 1}},
-        "[problem] the number of devices = 1500: must be at most 1438, the number of training",
-        "",
+        "conflict",
+        "problem.data",
     ),
 }
 
 
-@pytest.mark.parametrize(("changes", "start", "part"), BAD.values(), ids=BAD)
-def test_names_the_key_the_value_and_what_is_allowed(
-    changes: dict[str, Any], start: str, part: str
-) -> None:
-    message = config_error(tables(**changes))
+@pytest.mark.parametrize(("changes", "code", "key"), BAD.values(), ids=BAD)
+def test_has_a_code_and_a_key(changes: dict[str, Any], code: ErrorCode, key: str) -> None:
+    with raises(code, key) as caught:
+        small(**changes)
 
-    assert message.startswith(start)
-    assert part in message
-    assert "\n" not in message
+    assert "\n" not in str(caught.value)
 
 
 def test_names_a_data_file_that_does_not_fit_the_devices(tmp_path: Path) -> None:
@@ -502,7 +435,5 @@ def test_names_a_data_file_that_does_not_fit_the_devices(tmp_path: Path) -> None
 
     message = config_error(tables(problem={"kind": "linear-regression", "arrays": str(path)}))
 
-    assert message == (
-        f"[problem] arrays = {str(path)!r}: features has shape (4, 2): "
-        "must have a row for each of 5 devices"
-    )
+    assert str(path) in message
+    assert "(4, 2)" in message

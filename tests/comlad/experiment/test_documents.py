@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from comlad.experiment._devices import Devices
 
+from comlad.engine import Devices
 from comlad.experiment import prepare, read_experiment
 from comlad.method import Downlink
 from comlad.runs import Evaluation

@@ -120,9 +120,9 @@ def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
     tables = with_assignments(DIGITS, ["preset=fedavg", "local.steps=3", local])
     run = prepare(read_experiment(tables))
     models = np.zeros((3, run.objective.dimension))
-    for device, model in enumerate(models):
+    for device in range(3):
         for _ in range(3):
-            model -= 0.1 * run.objective.gradients(model, np.array([device]))[0]
+            models[device] -= 0.1 * run.objective.gradients(models[device], np.array([device]))[0]
 
     ((state, _),) = simulate(run)
 
