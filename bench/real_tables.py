@@ -74,10 +74,10 @@ def compare(rows: Any, label: str, kind: str, seed: int) -> Iterator[dict[str, A
     for setting, split in SETTINGS.items():
         # Using the run's seed holds out the same rows as a run on the whole table.
         keys = f"--set=label={label}", f"--set=data_seed={seed}", *(split or ["--set=split=iid"])
-        _output("split", "table.csv", f"--devices={HONEST}", *keys)
+        _output("split", "table.csv", "--overwrite", f"--devices={HONEST}", *keys)
         shutil.copy("device-0.csv", f"device-{HONEST}.csv")
         problem: dict[str, Any] = {"kind": kind, "label": label, "data": "table.csv"}
-        options = [f"--set=seed={seed}", "--engine=inprocess", "--out=out", "--json"]
+        options = [f"--set=seed={seed}", "--engine=inprocess", "--out=out", "--overwrite", "--json"]
         if split is not None:
             problem |= {"data": "devices", "test": "held-out.csv"}
             if kind != RIDGE:

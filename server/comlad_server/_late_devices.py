@@ -56,7 +56,9 @@ class LateDevices:
                 pass  # the peer is silent or gone
 
         name = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
-        methods = {"Train": grpc.stream_stream_rpc_method_handler(train)}
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Train": grpc.stream_stream_rpc_method_handler(train)
+        }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
 
     def told(self, devices: Collection[int]) -> None:

@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster import PATIENCE_S
 from expected_errors import raises
-from loopback import PATIENCE_S, loopback_server
+from loopback import loopback_server
 from samples import small
 
 import comlad

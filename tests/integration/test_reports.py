@@ -150,7 +150,7 @@ REPORTING = {"samples": [10**12], "held_out": [5]}
     ("rounds", "metrics", "reason"),
     [
         ([0], {"loss": np.nan}, "a loss of nan: must be finite, or left out"),
-        ([10**6], {"loss": 1.0}, "round 1000000"),
+        ([10**6], {"loss": 1.0}, "a Report refers to round 1000000"),
         ([0, 0], {"loss": 1.0}, "a Report on round 0 after one on 0: must be on"),
     ],
     ids=["not finite", "of the future", "repeated"],

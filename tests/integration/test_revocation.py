@@ -40,7 +40,7 @@ def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:
         revoke_keys(keys, "2")
 
         with pytest.raises(
-            ServerRefusedError, match=r"^PERMISSION_DENIED: the key of device 2 was"
+            ServerRefusedError, match=r"^PERMISSION_DENIED: .* device 2 was revoked"
         ):
             thief.result(PATIENCE_S)
         wait_until(lambda: rounds_with(server, [2]) > 5, "rounds without the device")

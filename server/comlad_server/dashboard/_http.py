@@ -186,7 +186,7 @@ class _Connection(web.RequestHandler):
 
     def __init__(self, server: web.Server, client: socket, keys: TlsKeys | None) -> None:
         loop = asyncio.get_running_loop()
-        super().__init__(server, loop=loop, access_log=None, max_field_size=_MAX_REQUEST_BYTES)
+        super().__init__(server, loop=loop, max_field_size=_MAX_REQUEST_BYTES)
         self.client, self.has_request, self._received = client, False, 0
         self.timer = loop.call_later(_TIMEOUT_S, self.drop)
         context = None if keys is None else keys.context()

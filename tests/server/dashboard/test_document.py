@@ -98,7 +98,7 @@ def test_shows_the_promise_of_privacy(run: RunFiles, browser: Browser, mode: str
 
     (text,) = browser.texts("#privacy")
     assert re.search("ε = 8, δ = 0.00001 .* 4 rounds", text)
-    assert ("protects nobody" in text) == (mode == "simulated")
+    assert ("SIMULATED" in text) == (mode == "simulated")
 
 
 def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
