@@ -1,4 +1,4 @@
-"""Audit honest replies that a process with other arithmetic has computed.
+"""Audit honest replies that a process with different floating-point rounding has computed.
 
 python tests/audit_trials.py ROUNDS [--suite problems|networks|images] [--python OTHER_INTERPRETER]
 
@@ -17,13 +17,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from samples import initial_state
 from threadpoolctl import threadpool_limits
 
 import comlad
-from comlad.audit import Case, Verdict, Verifier
-from comlad.engine import describe_build, initial_state
+from comlad.audit import Auditor, Case, Verdict, Verifier
+from comlad.engine import describe_build
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, DiLoCo
+from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import rounding_bound
 from comlad.session import Simulation
@@ -67,10 +68,10 @@ def audit_unlike_host(
     """Count `replies`, the `unequal` ones, those `beyond` the bound, and the `accused` ones.
 
     Args:
-        rounds: Of each experiment, with ten replies.
+        rounds: The rounds of each experiment; a round has ten replies.
         suite: All "pairs" of estimator and compressor; other "problems" and codes; "networks" on
             the digits; or a CNN on larger "images", whose gradients jump.
-        every: Take only each so-manieth experiment.
+        every: The stride through the list of experiments.
         python: The interpreter of the other process.
     """
     command = [python, __file__, str(rounds), "--emit", str(every), "--suite", suite]
@@ -82,7 +83,7 @@ def audit_unlike_host(
     ):
         assert other.stdout is not None
         for prepared in _experiments(rounds, suite, every):
-            verifier = Verifier(prepared)
+            verifier = Verifier(prepared.method)
             scale = verifier.first_scale(initial_state(prepared))
             bound = 2 * rounding_bound(prepared.objective, prepared.method.local.minibatches.size)
             counts["experiments"] += 1
@@ -97,8 +98,7 @@ def audit_unlike_host(
 def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
     variants: list[dict[str, Any]] = [
         {"estimator": {"kind": kind}, "compressor": table}
-        for kind, estimator in ESTIMATORS.builtin.items()
-        if not issubclass(estimator, DiLoCo)  # their audits refuse unlike hosts
+        for kind in ESTIMATORS.builtin
         for table in COMPRESSOR_TABLES
     ]
     variants.append({"local": {"steps": 5}})
@@ -142,9 +142,11 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
 def _emit(prepared: Prepared) -> None:
     """Run an experiment, and write the replies of each round to stdout, with both states."""
     simulation = Simulation(prepared)
+    (auditor,) = simulation.session.hooks
+    assert isinstance(auditor, Auditor)
     while not simulation.session.is_over:
-        audit = simulation.run_round().audit
-        assert audit is not None
+        simulation.run_round()
+        audit = auditor.audit
         cases = [
             replace(case, sent=case.sent._replace(values=bytes(case.sent.values)))
             for case, _ in audit.verdicts.values()

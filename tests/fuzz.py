@@ -22,11 +22,18 @@ from typing import Any, Protocol, get_args
 
 import numpy as np
 from reply_samples import reply_to, round_to, welcome_to
-from samples import first_plan, payloads_for, permutation_of, rejections_of, replies_to, small
+from samples import (
+    first_plan,
+    payloads_for,
+    permutation_of,
+    rejections_of,
+    replies_to,
+    small,
+)
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression import ValueType
-from comlad.engine import Assignment, LastAccepted, RoundPlan, plan_round
+from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.method import Downlink
@@ -126,7 +133,7 @@ class Server:
 
     def take(self, messages: Messages, rng: random.Random) -> str:
         if rng.random() < 0.7:
-            assert np.isfinite(self._inbox.replies.take_vectors()).all()
+            assert _are_finite(self._inbox.replies)
             self._renew()
         inbox, stream = self._inbox, rng.choice(STREAMS)
         before = set(inbox.replies.cohort.accepted)
@@ -192,7 +199,7 @@ class UpdatedDevice:
         self._prepared = prepared = _experiment(compressor, 100, downlink=downlink)
         self._welcome = welcome_to(prepared, (4, 1))
         _, (state, _), _ = simulate(prepared)
-        broadcast = Broadcast(plan_round(prepared, state), prepared.experiment.downlink)
+        broadcast = Broadcast(plan_round(prepared.method, state), prepared.experiment.downlink)
         self.plan = broadcast.plan_id
         first = ModelCopy(self._welcome, prepared.objective).id
         self.honest = [[round_to(broadcast, [4, 1], first)]]
@@ -300,6 +307,14 @@ class _Side:
         if data and rng.random() < 0.1:
             return receiver, in_chunks(receiver, data)
         return receiver, [*messages[:place], data, *messages[place + 1 :]]
+
+
+def _are_finite(replies: Replies) -> bool:
+    """Return True if the accepted vectors are finite, in whichever form they were collected."""
+    vectors = replies.collector.take(sorted(replies.cohort.accepted))
+    if isinstance(vectors, list):
+        return all(np.isfinite(payload.values).all() for payload in vectors)
+    return bool(np.isfinite(vectors[0] if isinstance(vectors, tuple) else vectors).all())
 
 
 def _experiment(compressor: Any, dimension: int = SHORT, **changes: Any) -> Prepared:

@@ -12,7 +12,7 @@ from samples import dense
 
 from comlad.config import with_assignments
 from comlad.datasets import Data
-from comlad.engine import Assignment, DeviceStates, LastAccepted, device_messages, honest_group
+from comlad.engine import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Objective
 
@@ -27,7 +27,7 @@ def standard_error(draws: int) -> float:
 
 
 def neighbours(problem: Mapping[str, Any], factor: float = 1000.0) -> tuple[Any, Any]:
-    """Objectives with and without a last record that is so many times as long as the others."""
+    """Objectives with and without a last record that is scaled by `factor`."""
     rng, kind = np.random.default_rng(0), problem["kind"]
     features = rng.normal(size=(RECORDS, FEATURES))
     features[-1] = factor * np.sign(features[-1])
@@ -84,9 +84,9 @@ def _sent(
 ) -> NDArray[Any]:
     """The payloads of devices that differ only in their keys, shape (rounds, draws, Q)."""
     keys = tuple((2 * draw + seed).to_bytes(16, "little") for draw in range(draws))
-    group = replace(
-        honest_group(prepared), objective=objective, devices=(*range(draws),), keys=keys
-    )
+    method = prepared.method
+    method = replace(method, local=replace(method.local, objective=objective))
+    group = DeviceGroup(method, (*range(draws),), keys)
     zeros, sent = np.zeros(draws, np.intp), []
     states: DeviceStates = {}
     for round in range(prepared.experiment.rounds):

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_errors import raises
 from samples import exchanging, first_plan
 
-from comlad.engine import LastAccepted, device_messages, local_group
-from comlad.errors import ConfigError
+from comlad.engine import LastAccepted, device_messages
 from comlad.experiment import prepare, read_experiment
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
@@ -32,17 +32,18 @@ def replies(
 
     `last` is the reply that the server has accepted before the first of these rounds.
     """
-    group, first = local_group(PREPARED), first_plan(PREPARED).assignment_for([0])
+    group, first = PREPARED.device_group(), first_plan(PREPARED).assignment_for([0])
     sent: list[bytes | None] = []
     with closing(StateFiles(directory, run)) as files:
         history = files.load()
         for round in rounds:
             accepted = LastAccepted(round, zlib.crc32(last or b""))
             assignment = replace(first, round=round, last_accepted=(accepted,))
-            before, lost = history.states_before(assignment, group)
+            asked = assignment, group.devices, group.method.state
+            before, lost = history.states_before(*asked)
             (payload,), after = device_messages(group, assignment, before)
             after = files.stored(before, after)
-            history.add(assignment, group, before, after, checkpoints, payloads=[payload])
+            history.add(*asked, before, after, checkpoints=checkpoints, payloads=[payload])
             files.save(history)
             sent.append(last := None if lost or payload is None else bytes(payload.value_bytes))
     return sent
@@ -80,7 +81,7 @@ def test_uses_no_state_of_another_run(tmp_path: Path) -> None:
 def test_uses_no_state_after_another_reply(round: int, tmp_path: Path) -> None:
     replies(tmp_path, range(3))
 
-    assert replies(tmp_path, [round], last=b"of a run with another rule") == [None]
+    assert replies(tmp_path, [round], last=b"of a run with another aggregator") == [None]
 
 
 def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
@@ -104,8 +105,5 @@ def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any)
 
 
 def test_refuses_a_second_process(tmp_path: Path) -> None:
-    with (
-        closing(StateFiles(tmp_path, "a run")),
-        pytest.raises(ConfigError, match="another process"),
-    ):
+    with closing(StateFiles(tmp_path, "a run")), raises("unavailable"):
         replies(tmp_path, [0])

@@ -10,7 +10,7 @@ import grpc.aio
 import numpy as np
 import pytest
 from reply_samples import messages_to, reply_to
-from samples import small
+from samples import initial_state, small
 
 from comlad.attacks import Attack, Replay
 from comlad.engine import (
@@ -20,11 +20,11 @@ from comlad.engine import (
     LastAccepted,
     RoundPlan,
     ServerState,
+    device_group,
     device_messages,
-    initial_state,
-    local_group,
     plan_round,
 )
+from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import StateVectors, fingerprint
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -60,7 +60,7 @@ class FakeServer:
     """
 
     def __init__(self, copy: StateVectors | grpc.StatusCode, *states: ServerState) -> None:
-        self.plans = [plan_round(PREPARED, state) for state in states]
+        self.plans = [plan_round(PREPARED.method, state) for state in states]
         self.copy = copy
         self.requests: list[tuple[int, int]] = []
         self.replies: list[bytes] = []
@@ -111,13 +111,13 @@ class FakeServer:
             await server.stop(grace=None)
 
     def host(self, *devices: int, attack: Attack | None = None) -> int:
-        """Run the process of these devices; gives its number of rounds."""
+        """Run the process of these devices; returns its number of rounds."""
         return asyncio.run(self.serve(devices, attack))
 
 
-def group_of(*devices: int) -> DeviceGroup:
-    group = local_group(PREPARED)
-    return replace(group, devices=devices, keys=tuple(group.keys[device] for device in devices))
+def group_of(*devices: int, attack: Attack | None = None) -> DeviceGroup:
+    keys = PREPARED.device_group().keys
+    return device_group(PREPARED.method, {device: keys[device] for device in devices}, attack)
 
 
 def recovered(plan: RoundPlan | Assignment) -> StateVectors:
@@ -157,7 +157,7 @@ def test_keeps_the_attack_state() -> None:
 
     server.host(0, attack=attack)
 
-    byzantine = replace(group_of(0), attack=attack, secrets=None)
+    byzantine = group_of(0, attack=attack)
     first, second = (plan.assignment_for([0]) for plan in server.plans)
     _, states = device_messages(byzantine, first, {})
     states = {0: states[0]._replace(estimator=recovered(second))}
@@ -177,21 +177,21 @@ def test_does_not_reply_if_the_round_is_closed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("copy", "error"),
+    ("copy", "code"),
     [
-        ({}, "'estimate'"),
-        ({"estimate": np.ones(5)}, "state vector 'estimate': must be 6 finite float64"),
-        ({"estimate": np.full(6, np.nan)}, "state vector 'estimate': must be 6 finite"),
-        (
-            {"estimate": np.ones(60)},
-            "more than 304 bytes",
-        ),
+        ({}, "missing"),
+        ({"estimate": np.ones(5)}, "wrong-size"),
+        ({"estimate": np.full(6, np.nan)}, "not-finite"),
+        ({"estimate": np.ones(60)}, "wrong-size"),
     ],
     ids=["nothing", "too short", "not finite", "too long"],
 )
-def test_refuses_an_invalid_copy(copy: StateVectors, error: str) -> None:
-    with pytest.raises(ServerRefusedError, match=f"^invalid message: {error}"):
+def test_refuses_an_invalid_copy(copy: StateVectors, code: ErrorCode) -> None:
+    with pytest.raises(ServerRefusedError) as caught:
         FakeServer(copy, STATE).host(0)
+
+    assert isinstance(cause := caught.value.__cause__, MessageError)
+    assert cause.code == code
 
 
 @pytest.mark.parametrize(
@@ -231,14 +231,14 @@ def test_requests_again_after_a_reply_of_another_process() -> None:
 
 def test_keeps_its_state_before_sending() -> None:
     client, group = Client("nowhere:0", (0,)), group_of(0)
-    assignment = plan_round(PREPARED, initial_state(PREPARED)).assignment_for([0])
+    assignment = plan_round(PREPARED.method, initial_state(PREPARED)).assignment_for([0])
 
     client._reply(group, assignment, {}, ())  # none of its messages is sent
 
     _, expected = device_messages(group, assignment, {})
-    checksum = fingerprint(expected[0].estimator, group.estimator.replicated) or 0
+    checksum = fingerprint(expected[0].estimator, group.method.estimator.replicated) or 0
     accepted = replace(assignment, round=1, last_accepted=(LastAccepted(1, checksum),))
-    states, lost = client._history.states_before(accepted, group)
+    states, lost = client._history.states_before(accepted, group.devices, group.method.state)
     assert not lost
     estimate = expected[0].estimator["estimate"]
     assert states[0].estimator["estimate"].tobytes() == estimate.tobytes()

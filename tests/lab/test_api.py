@@ -19,7 +19,6 @@ from study_samples import thread
 
 import comlad
 from comlad.aggregation import Aggregation, Median
-from comlad.engine import initial_state
 from comlad.errors import ErrorCode, RoundError
 from comlad.runs import read_summary
 from comlad_lab.cli import main
@@ -348,7 +347,7 @@ def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> N
         aggregator={"kind": "median"},
     )
 
-    assert initial_state(prepared).samples == dict(enumerate(prepared.data.train["sizes"]))
+    assert prepared.roster().samples == dict(enumerate(prepared.data.train["sizes"]))
 
 
 @pytest.mark.long

@@ -296,7 +296,7 @@ class TestALargeModel:
     def test_must_be_that_of_its_checkpoint(self, tmp_path: Path) -> None:
         older, newer = save(tmp_path, 1, 2)
 
-        np.save(newer.with_suffix(".npy"), np.ones(PREPARED.width))
+        np.save(newer.with_suffix(".npy"), np.ones(PREPARED.method.width))
         assert "round-0000000002.npy" in error_of(tmp_path)
         newer.with_suffix(".npy").unlink()
         assert str(newer.with_suffix(".npy")) in error_of(tmp_path)

@@ -7,10 +7,11 @@ from itertools import count
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from reply_samples import reply_to
 from samples import small, sparse_payload
 
-from comlad.engine import Devices
+from comlad.engine import Devices, Roster
 from comlad.errors import MessageError, Status
 from comlad.runs import Direction, Layer
 from comlad.session import OpenRound, Session
@@ -25,9 +26,14 @@ PEER = "ipv4:127.0.0.1:1234"
 async def write(_: bytes) -> None: ...
 
 
+def connections_of(devices: Devices) -> Connections:
+    roster = Roster(devices, 0, small().method.aggregator)
+    return Connections(roster, ServerTotals(devices.count), lambda _: None)
+
+
 def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
     """A round that is open to a stream for each of these groups, all on one connection."""
-    connections = Connections(Devices(5), ServerTotals(5), lambda _: None)
+    connections = connections_of(Devices(5))
     streams = [Stream(group, write, PEER) for group in groups]
     for stream in streams:
         connections.join(stream)
@@ -50,7 +56,7 @@ def test_gives_the_state_of_a_device_of_the_stream() -> None:
 
     assert connections.recover_state(stream, 3, plan_id) == STATE
     assert connections.recover_state(stream, 1, plan_id) == {}  # without accepted reply
-    assert opened.recovered == {1, 3}
+    assert opened.cohort.recovered == {1, 3}
 
 
 @pytest.mark.parametrize("device", [0, 2, 99])
@@ -59,16 +65,15 @@ def test_denies_the_state_of_a_device_elsewhere(device: int) -> None:
 
     error = rejection(connections, stream, device, opened.plan.plan_id)
 
-    assert str(error) == f"device {device} is not on the stream with this token"
-    assert error.status is Status.PERMISSION_DENIED
-    assert not opened.recovered
+    assert (error.key, error.status) == ("device_id", Status.PERMISSION_DENIED)
+    assert not opened.cohort.recovered
 
 
 def test_gives_the_state_for_the_open_plan_only() -> None:
     connections, opened, (stream, _) = connect((1, 3), (0,))
     other = opened.plan.plan_id ^ 1
 
-    assert str(rejection(connections, stream, 3, other)) == f"plan {other} is not open"
+    assert rejection(connections, stream, 3, other).key == "plan_id"
 
     connections.close()
 
@@ -89,7 +94,7 @@ def test_gives_the_state_once_to_each_stream() -> None:
     assert connections.recover_state(restarted, 3, 7) == STATE
 
 
-def test_charges_a_call_beside_the_stream_to_its_device() -> None:
+def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     connections, opened, (stream,) = connect((1, 3))
     before = opened.byte_count.total(Direction.DOWN, Layer.MESSAGE)
 
@@ -112,19 +117,19 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
         stream.rejections.round_sent()
     connections.close()
 
-    with nullcontext() if is_late else pytest.raises(MessageError, match=r"^no round is open$"):
+    with nullcontext() if is_late else raises("unexpected", error=MessageError):
         connections.receive(stream, b"")
 
 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     connections, opened, (both, one) = connect((0, 2), (1,))
-    opened.measures_replies = True
+    opened.is_measured = True
     monkeypatch.setattr(time, "perf_counter", count().__next__)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
     connections.open(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
         connections.receive(stream, b"")
-    opened.replies.reject(1, "too long")
+    opened.cohort.reject(1, "too long")
     connections.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
@@ -152,7 +157,7 @@ def test_measures_no_time_in_other_rounds() -> None:
 def test_awaits_devices_that_have_left_only_in_an_outage(
     devices: Devices, is_cut_off: bool, awaited: set[int]
 ) -> None:
-    connections = Connections(devices, ServerTotals(5), lambda _: None)
+    connections = connections_of(devices)
     connections.awaited = set(range(5))
 
     for device in (0, 1):

@@ -145,6 +145,7 @@ class TestRejectionBudget:
         with raises("unexpected", error=MessageError) as error:
             budget.message_received(rejections=1)
 
+        assert isinstance(error.value, MessageError)
         assert error.value.status == Status.RESOURCE_EXHAUSTED
 
     def test_ends_a_flood_of_two_rejections_for_each_round(self) -> None:

@@ -23,7 +23,7 @@ from comlad_server.checkpoints import Checkpoint, Checkpoints
 from comlad_server.result_files import Results
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
-# Its steps change the model in place, unless that is still read.
+# Its steps change only a few coordinates of the model.
 SPARSE = small(
     "rounds=3",
     devices={"count": 5, "quorum": 3, "deadline_s": 0.05},
@@ -109,14 +109,12 @@ def test_writes_a_summary_if_the_last_round_cannot_be_recorded(
     assert json.loads((tmp_path / "summary.json").read_text())["stopped"] == "failed: disk full"
 
 
-def test_keeps_one_model_if_few_coordinates_change(tmp_path: Path) -> None:
+def test_writes_the_simulated_model_if_few_coordinates_change(tmp_path: Path) -> None:
     with Results(tmp_path, SPARSE.experiment) as results:
-        run = Run(results, range(5), SPARSE)
-        model = run.training._session.state.model
-        run.finish()
+        Run(results, range(5), SPARSE).finish()
 
     *_, (last, _) = simulate(SPARSE)
-    assert model.tobytes() == last.model.tobytes() == np.load(tmp_path / "model.npy").tobytes()
+    assert last.model.tobytes() == np.load(tmp_path / "model.npy").tobytes()
 
 
 def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ class TestTransportOptions:
         prepared = small()
         options = dict(transport_options(prepared, 5, 20))
 
-        assert options["grpc.max_receive_message_length"] == transport_bound(prepared)
-        assert options["grpc.http2.lookahead_bytes"] == transport_bound(prepared)
+        assert options["grpc.max_receive_message_length"] == transport_bound(prepared.method)
+        assert options["grpc.http2.lookahead_bytes"] == transport_bound(prepared.method)
 
     def test_are_each_given_once(self) -> None:
         names = [name for name, _ in transport_options(small(), 5, 20)]

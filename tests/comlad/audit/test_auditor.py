@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from comlad.engine._quorum import expected_byzantine
-from comlad.engine._weights import round_weights
-from samples import config_error, first_plan, fresh_rng, payloads_for, small, tables, with_estimator
+from expected_errors import raises
+from samples import fresh_rng, small, with_estimator
 
-from comlad.engine import Replies
-from comlad.errors import MessageError
+from comlad.audit import Auditor
+from comlad.engine import Cohort, Roster, Tally
+from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
 from comlad.runs import Finding, Participation, RoundRecord
@@ -74,16 +74,17 @@ class TestEveryEstimator:
 @pytest.mark.parametrize(
     ("attack", "reason"),
     [
-        ("sign-flip", "its reply is -2 times the honest one"),
-        ("zero", "its reply is all zeros"),
-        ("ipm", "its reply differs from the honest one by"),
-        ("non-finite", "its reply is invalid"),
+        ("sign-flip", "-2 times"),
+        ("zero", "zeros"),
+        ("ipm", "%"),
+        ("non-finite", "invalid"),
     ],
 )
 def test_says_what_was_wrong(attack: str, reason: str) -> None:
     first, _ = findings(Simulation(audited("audit.per_round=5", attack={"kind": attack})))
 
-    assert first.sentence.startswith(f"device 1 was caught in round 0: {reason}")
+    assert (first.device, first.round, first.kind) == (1, 0, "wrong")
+    assert reason in first.sentence
 
 
 @pytest.mark.parametrize(
@@ -99,7 +100,7 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
         {"estimator": {"kind": "byz-dm21"}, "attack": {"kind": "alie", "z": 1.5}},
     ],
 )
-def test_works_with_other_parts(changes: dict[str, Any]) -> None:
+def test_works_with_other_components(changes: dict[str, Any]) -> None:
     simulation = Simulation(audited(**changes))
 
     assert sorted(finding.device for finding in findings(simulation)) == [1, 3]
@@ -179,35 +180,36 @@ def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:
     simulation.run_round()
     replies = simulation.session.open_round().replies
 
-    with pytest.raises(MessageError, match="unknown estimator state"):
+    with raises("mismatch", "indices", MessageError):
         replies.accept(0, np.ones(6).tobytes(), bytes(64))
 
 
 class TestAnExcludedDevice:
-    def replies(self, prepared: Prepared, participants: tuple[int, ...] | None = None) -> Replies:
-        plan = first_plan(prepared)
-        replies = Replies(prepared, replace(plan, participants=participants))
-        for device, payload in enumerate(payloads_for(prepared, plan)):
-            if device in replies.missing():
-                replies.accept(device, payload.value_bytes, payload.index_bytes)
-        replies.exclude(1, "out")
-        return replies
+    def tally(self, roster: Roster, participants: tuple[int, ...] | None = None) -> Tally:
+        cohort = Cohort(0, roster.devices.count, participants)
+        for device in cohort.devices:
+            cohort.accept(device)
+        cohort.exclude(1, "banned")
+        tally = roster.close(cohort)
+        assert isinstance(tally, Tally)
+        return tally
 
     def test_loses_its_accepted_reply_and_lowers_f(self) -> None:
-        replies = self.replies(prepared := audited())
-
-        assert (len(replies.take_vectors()), expected_byzantine(prepared, replies.count)) == (4, 1)
+        assert self.tally(audited().roster()) == Tally((0, 2, 3, 4), f=1)
 
     def test_lowers_f_in_rounds_without_it(self) -> None:
-        prepared = audited("devices.count=7", "devices.per_round=5")
+        roster = audited("devices.count=7", "devices.per_round=5").roster()
 
-        assert expected_byzantine(prepared, self.replies(prepared, (0, 2, 3, 4, 5)).count) == 1
+        assert self.tally(roster, (0, 2, 3, 4, 5)).f == 1
 
     @pytest.mark.parametrize(("tolerate", "weight"), [(1, 0), (2, 30), (0.3, 29)])
     def test_lowers_the_byzantine_weight(self, tolerate: float, weight: int) -> None:
-        replies = self.replies(audited(f"devices.tolerate={tolerate}"))
+        prepared = audited(f"devices.tolerate={tolerate}")
+        experiment = prepared.experiment
+        roster = Roster(experiment.devices, 0, prepared.method.aggregator, experiment.weighting)
+        roster.samples = {0: 30, 1: 10, 2: 30, 3: 30, 4: 30}
 
-        assert round_weights(replies, {0: 30, 1: 10, 2: 30, 3: 30, 4: 30})[1] == weight
+        assert self.tally(roster).f == weight
 
 
 class TestTheTable:
@@ -229,19 +231,21 @@ class TestTheTable:
         assert "reassign" in data
 
     @pytest.mark.parametrize(
-        ("changes", "error"),
+        ("changes", "code", "key"),
         [
             (
                 {"problem": {"kind": "logistic-regression", "data": "devices", "test": "digits"}},
-                "[audit]",
+                "conflict",
+                "audit",
             ),
-            ({"audit": {"per_round": 6}}, "at most 5"),
-            ({"audit": {"per_round": 0}}, "must be above 0"),
-            ({"audit": {"by_distance": 1.0}}, "below 1"),
+            ({"audit": {"per_round": 6}}, "invalid-value", "audit.per_round"),
+            ({"audit": {"per_round": 0}}, "invalid-value", "audit.per_round"),
+            ({"audit": {"by_distance": 1.0}}, "invalid-value", "audit.by_distance"),
         ],
     )
-    def test_refuses(self, changes: dict[str, Any], error: str) -> None:
-        assert error in config_error(tables(audit={}) | changes)
+    def test_refuses(self, changes: dict[str, Any], code: ErrorCode, key: str) -> None:
+        with raises(code, key):
+            small(**{"audit": {}} | changes)
 
 
 @pytest.mark.parametrize(
@@ -249,11 +253,15 @@ class TestTheTable:
 )
 def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
     prepared = audited("rounds=28", audit=table)
-    auditor, rng = Simulation(prepared).session.auditor, fresh_rng()
-    assert auditor is not None
-    assert prepared.experiment.audit is not None
+    session, rng, drawn = Simulation(prepared).session, fresh_rng(), 0
+    (auditor,), opened = session.hooks, session.open_round()
+    assert isinstance(auditor, Auditor)
+    auditor.generator = lambda _: rng
 
-    drawn = [auditor.draw(round % 28, rng).devices(range(5), {}) for round in range(28 * 200)]
+    for round in range(28):
+        auditor.replies.plan = replace(opened.plan, round=round)
+        for _ in range(200):
+            auditor.closing()
+            drawn += len(auditor._draw.devices(range(5), {}))
 
-    expected = prepared.experiment.audit.expected_count(28, 5)
-    assert sum(map(len, drawn)) / 200 == pytest.approx(expected, abs=0.5)
+    assert drawn / 200 == pytest.approx(auditor.settings.expected_count(28, 5), abs=0.5)

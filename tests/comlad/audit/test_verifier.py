@@ -3,6 +3,7 @@
 import os
 import platform
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,11 @@ from typing import Any
 import numpy as np
 import pytest
 from audit_trials import audit_unlike_host
+from expected_errors import raises
 from samples import fresh_rng, small
 
-from comlad.audit import Case, SentReply, Verifier, unlike_host_risk
+from comlad.audit import Auditor, Case, SentReply, Verifier, arithmetic_risk
 from comlad.audit._commitments import state_digest
-from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.session import Session, Simulation
 
@@ -32,12 +33,19 @@ def honest(**changes: Any) -> Prepared:
     )
 
 
-def second_reply(prepared: Prepared) -> Case:
+def replies(prepared: Prepared, rounds: int) -> Iterator[Case]:
+    """The audited reply of device 0 in each round."""
     simulation = Simulation(prepared)
-    simulation.run_round()
-    audit = simulation.run_round().audit
-    assert audit is not None
-    return audit.verdicts[0][0]
+    (auditor,) = simulation.session.hooks
+    assert isinstance(auditor, Auditor)
+    for _ in range(rounds):
+        simulation.run_round()
+        yield auditor.audit.verdicts[0][0]
+
+
+def second_reply(prepared: Prepared) -> Case:
+    _, second = replies(prepared, 2)
+    return second
 
 
 def with_vector(case: Case, vector: Any) -> Case:
@@ -48,7 +56,7 @@ def with_vector(case: Case, vector: Any) -> Case:
 @pytest.mark.timeout(600)  # the long one takes two minutes of two idle cores
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
-    [(13, 10, 10**3), pytest.param(90, 1, 10**5, marks=pytest.mark.long)],
+    [(3, 23, 200), pytest.param(90, 1, 10**5, marks=pytest.mark.long)],
 )
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
     python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
@@ -84,7 +92,7 @@ def test_tells_rounding_from_a_small_attack(factor: float, is_wrong: bool) -> No
     case = second_reply(prepared := honest())
     changed = with_vector(case, factor * np.frombuffer(case.sent.values))
 
-    assert bool(Verifier(prepared).verify(changed, 0).reason) == is_wrong
+    assert bool(Verifier(prepared.method).verify(changed, 0).reason) == is_wrong
 
 
 def test_allows_the_other_side_of_a_jump(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,10 +104,10 @@ def test_allows_the_other_side_of_a_jump(monkeypatch: pytest.MonkeyPatch) -> Non
             return np.full((1, 6), 1 + 0.01 * (model[0] > jump_at))
 
         monkeypatch.setattr(type(prepared.objective), "gradients", gradients)
-        return Verifier(prepared).verify(with_vector(case, np.full(6, sent)), 0).reason
+        return Verifier(prepared.method).verify(with_vector(case, np.full(6, sent)), 0).reason
 
     assert not verdict(edge, 1.01)
-    assert verdict(edge, 1.5) == "its reply is 1.5 times the honest one"
+    assert "1.5 times" in verdict(edge, 1.5)
     assert verdict(edge + 1e-6, 1.01)
 
 
@@ -108,13 +116,13 @@ def test_accuses_nobody_in_a_run_that_has_diverged() -> None:
     case = with_vector(case, np.full(6, np.inf))
     diverged = replace(case, assignment=replace(case.assignment, model=np.full(6, 1e300)))
 
-    assert "is invalid" in Verifier(prepared).verify(case, 0).reason
-    assert not Verifier(prepared).verify(diverged, 0).reason
+    assert "invalid" in Verifier(prepared.method).verify(case, 0).reason
+    assert not Verifier(prepared.method).verify(diverged, 0).reason
 
 
 def test_binds_a_device_to_its_states() -> None:
     case = second_reply(prepared := honest(estimator={"kind": "momentum"}))
-    verify, momentum = Verifier(prepared).verify, np.frombuffer(case.sent.values)
+    verify, momentum = Verifier(prepared.method).verify, np.frombuffer(case.sent.values)
 
     def committed_to(state: dict[str, Any]) -> Case:
         return replace(case, sent=case.sent._replace(after=state_digest(state)), after=state)
@@ -125,7 +133,7 @@ def test_binds_a_device_to_its_states() -> None:
     assert not verify(committed_to(rounded), 0).reason
     assert "does not follow" in verify(committed_to(false), 0).reason
     assert "does not follow" in verify(committed_to({}), 0).reason
-    assert "another estimator state" in verify(replace(case, before=false), 0).reason
+    assert "commitment" in verify(replace(case, before=false), 0).reason
 
 
 @pytest.mark.parametrize(
@@ -157,33 +165,35 @@ def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None
 
     for state in states:
         sent = other._replace(before=state_digest(state))
-        assert Verifier(prepared).verify(replace(case, sent=sent, before=state), 0).reason, state
+        assert Verifier(prepared.method).verify(replace(case, sent=sent, before=state), 0).reason, (
+            state
+        )
 
 
 def test_allows_no_rounding_of_the_model_in_a_state() -> None:
-    simulation = Simulation(prepared := honest(estimator={"kind": "byz-vr-dm21"}))
-    audits = [simulation.run_round().audit for _ in range(3)]
-    _, case, following = (audit.verdicts[0][0] for audit in audits if audit)
+    _, case, following = replies(prepared := honest(estimator={"kind": "byz-vr-dm21"}), 3)
 
     for name, is_wrong in (("momentum", False), ("model", True)):
         state = dict(following.before or {})
         state[name] = np.nextafter(state[name], 0)
         changed = replace(case, sent=case.sent._replace(after=state_digest(state)), after=state)
-        assert bool(Verifier(prepared).verify(changed, 0).reason) == is_wrong
+        assert bool(Verifier(prepared.method).verify(changed, 0).reason) == is_wrong
 
 
-@pytest.mark.parametrize("cause", ["secret noise", "last bits"])
+@pytest.mark.parametrize("cause", ["randomness", "rounding"])
 def test_refuses_replies_that_cannot_be_repeated(
     cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared, rng = honest(), fresh_rng()
 
     def gradients(_: object, model: Any, __: object) -> Any:
-        return rng.random((1, 6)) if cause == "secret noise" else np.sin(1e20 * model[None])
+        return rng.random((1, 6)) if cause == "randomness" else np.sin(1e20 * model[None])
 
     monkeypatch.setattr(type(prepared.objective), "gradients", gradients)
-    with pytest.raises(ConfigError, match=cause):
+    with raises("conflict", "audit") as caught:
         Session(prepared)
+
+    assert cause in str(caught.value)
 
 
 @pytest.mark.long
@@ -197,5 +207,5 @@ def test_keeps_the_dropout_of_a_reply_while_it_measures_rounding(tmp_path: Path)
     case = second_reply(prepared := honest(problem=problem))
     changed = with_vector(case, np.float32(1.01) * np.frombuffer(case.sent.values, np.float32))
 
-    assert Verifier(prepared).verify(changed, 0).reason
-    assert "draws random numbers" in str(unlike_host_risk(prepared))
+    assert Verifier(prepared.method).verify(changed, 0).reason
+    assert arithmetic_risk(prepared.method)

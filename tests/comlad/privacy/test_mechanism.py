@@ -5,11 +5,11 @@ from typing import Any
 import numpy as np
 import pytest
 from audit_trials import COMPRESSOR_TABLES
-from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
 from privacy_trials import BOUND, RECORDS, hit_rate, neighbours, standard_error
 
 from comlad.compression import COMPRESSORS
 from comlad.privacy import noisy_gradients
+from comlad.privacy._settings import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
 from comlad.problems import clipped_sum
 
 LINEAR = [kind for kind in PRIVATE_PROBLEMS if kind != "torch"]
@@ -83,7 +83,7 @@ def test_clips_a_gradient_of_which_a_square_underflows() -> None:
 
 
 def test_a_large_regularizer_does_not_round_the_noise_away() -> None:
-    """Else the last bit of the vector would say on which side of a threshold the bare sum is."""
+    """Otherwise the rounding would reveal on which side of a threshold the exact sum lies."""
     objective, _ = neighbours({"kind": "ridge-regression"})
     model, clips = np.zeros(objective.dimension), np.ones(RECORDS)
     objective.clipped_gradients = lambda *_: np.full((1, len(model)), 0.999 * RECORDS)

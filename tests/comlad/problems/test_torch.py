@@ -5,7 +5,6 @@ from typing import Any, cast
 
 import numpy as np
 import pytest
-from comlad.engine._local_steps import with_local_steps
 from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
@@ -14,6 +13,7 @@ from comlad.config import load_parts
 from comlad.datasets import Data, select_subsets
 from comlad.errors import ErrorCode
 from comlad.method import Local
+from comlad.method._local_steps import LocalTraining
 from comlad.problems import PROBLEMS
 
 pytestmark = pytest.mark.torch
@@ -61,7 +61,7 @@ class TestGradients:
 
     @pytest.mark.parametrize("model", ["tiny", "dropout"])
     def test_of_local_steps_do_not_depend_on_the_other_rows(self, model: str) -> None:
-        network: Any = with_local_steps(objective(model), Local(3, 0.1))
+        network: Any = LocalTraining(objective(model), Local(3, 0.1))
         x, subsets = start(network).astype(np.float32), np.array([0, 1, 2, 3, 0])
         samples = [fresh_rng(row).integers(5, size=(3, 2)) for row in range(5)]
 

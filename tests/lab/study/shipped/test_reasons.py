@@ -13,7 +13,6 @@ from comlad.engine import (
     ServerState,
     byzantine_devices,
     device_messages,
-    local_group,
     plan_round,
 )
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -37,11 +36,11 @@ MEAN, TRIMMED = FIGURE_4["VA"]["aggregator"], FIGURE_4["CWTM"]["aggregator"]
 def plans(prepared: Prepared) -> list[RoundPlan]:
     """The plans of some rounds, all at x_0."""
     model = np.zeros(prepared.objective.dimension)
-    return [plan_round(prepared, ServerState(round, model)) for round in range(ROUNDS)]
+    return [plan_round(prepared.method, ServerState(round, model)) for round in range(ROUNDS)]
 
 
 def sent(prepared: Prepared, plan: RoundPlan) -> NDArray[np.float64]:
-    group = local_group(prepared)
+    group = prepared.device_group()
     payloads, _ = device_messages(group, plan.assignment_for(group.devices), {})
     vectors = np.zeros((N, prepared.method.width))
     for row, payload in zip(vectors, payloads, strict=True):
