@@ -17,11 +17,11 @@ import pytest
 from cluster import PATIENCE_S, summary_in
 from uvloop import new_event_loop
 
-from comlad.config import Identity, read_keys
+from comlad.config import PeerIdentity, read_keys
 from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.experiment import (
-    Command,
+    ExternalAttack,
     Prepared,
     code_directories,
     prepare,
@@ -132,13 +132,13 @@ class LoopbackServer:
         code = tuple(code_directories(experiment))
         data = self._prepared.device_source or None
         if keys is not None and group:
-            keys = read_keys(keys, Identity.of_devices(group)).directory
+            keys = read_keys(keys, PeerIdentity.of_devices(group)).directory
         client = Client(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
-            assert not isinstance(experiment.attack, Command)
+            assert not isinstance(experiment.attack, ExternalAttack)
             client.attack, client.target = experiment.attack, experiment.attack_target
             client.secrets = secrets_of(experiment)
         return client

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from comlad.config import error_context, load_parts, read_toml
+from comlad.config import error_context, load_references, read_toml
 from comlad.datasets import (
     SCALE_KEYS,
     Encoding,
@@ -190,7 +190,7 @@ class Model:
         """Return a name for error messages, and the samples."""
         columns = self.encoding.columns
         if isinstance(samples, str | PathLike):
-            source = load_parts({"data": fspath(samples)})["data"]
+            source = load_references({"data": fspath(samples)})["data"]
             return source, read_new_samples(source, self.encoding.label, columns)
         if columns is not None and hasattr(samples, "columns"):
             if hasattr(samples, "iloc") and not {*columns} <= {*samples.columns}:
@@ -227,7 +227,7 @@ def load_model(directory: str | Path) -> Model:
     table = read_toml(directory / "experiment.toml").get("problem", {})
     with error_context(f"{directory / 'experiment.toml'}: [problem]"):
         kept = {key: value for key, value in table.items() if key not in {*_DATA_KEYS, *SCALE_KEYS}}
-        problem: Any = PROBLEMS.read(load_parts(kept, directory))
+        problem: Any = PROBLEMS.read(load_references(kept, directory))
         objective = problem.objective(evaluation_data(problem, encoding, {}, 1))
     if parameters.shape != (objective.dimension,):
         expected = f"experiment.toml describes a model with {objective.dimension} parameters"

@@ -18,7 +18,7 @@ from typing import Any
 from comlad.config import require, write_ids
 from comlad.engine import process_groups
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Command, Experiment, Prepared, code_directories
+from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
 from comlad.runs import made_no_step
 from comlad_deploy.networks import Network
 from comlad_device import ATTACK_FAILED
@@ -90,7 +90,7 @@ async def run_processes(
 def process_count(experiment: Experiment, per_process: int = 1) -> int:
     """Count the device processes. With `[attack] command`, each Byzantine device has its own."""
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
-    is_command = isinstance(experiment.attack, Command)
+    is_command = isinstance(experiment.attack, ExternalAttack)
     return len(honest) + (sum(map(len, byzantine)) if is_command else len(byzantine))
 
 
@@ -283,7 +283,7 @@ def _device_commands(
     if experiment.privacy is not None:
         honest_options = [*honest_options, "--simulate-privacy"]
     commands = [_device("comlad-device", ids, honest_options) for ids in honest]
-    if isinstance(attack := experiment.attack, Command):
+    if isinstance(attack := experiment.attack, ExternalAttack):
         command = list(attack.command)
         is_found = shutil.which(command[0]) is not None
         require(is_found, "[attack] command", command, "must start with an executable program")

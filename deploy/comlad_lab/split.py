@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import load_parts, read_fields, require, unknown, with_assignments
+from comlad.config import load_references, read_fields, require, unknown, with_assignments
 from comlad.datasets import Arrays, SampleData, read_text
 from comlad.errors import ConfigError
 from comlad_lab.files import csv_text, write_file
@@ -36,7 +36,7 @@ def split_data(
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if _is_text(Path(data)):
         return _split_text(data, devices, with_assignments({}, assignments), out, overwrite)
-    table = load_parts(with_assignments({"data": data, "split": "dirichlet"}, assignments))
+    table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(SampleData, {"standardize": False, **table})
     samples = problem.read()
     parts = problem.split_into(devices, 0, samples)

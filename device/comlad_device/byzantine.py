@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comlad.attacks import ATTACKS, Attack, UsesHonestVectors
-from comlad.config import error_context, load_parts, with_assignments
+from comlad.config import error_context, load_references, with_assignments
 from comlad.engine import AttackTarget, Secrets
 from comlad.errors import ConfigError
-from comlad.experiment import Command, read_attack_target, read_experiment_file, secrets_of
+from comlad.experiment import ExternalAttack, read_attack_target, read_experiment_file, secrets_of
 from comlad_device.cli import device_parser, honest_client, run_program
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, S
         table = with_assignments({"kind": options.attack}, options.set)
         with error_context("--attack"):
             table, target = read_attack_target(table)
-            attack = ATTACKS.read(load_parts(table))
+            attack = ATTACKS.read(load_references(table))
         if isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors:
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
@@ -48,7 +48,7 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, S
         settings.append(assignment if of_experiment else f"attack.{assignment}")
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, settings)
-    if experiment.attack is None or isinstance(experiment.attack, Command):
+    if experiment.attack is None or isinstance(experiment.attack, ExternalAttack):
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
     return experiment.attack, experiment.attack_target, secrets_of(experiment)

@@ -14,8 +14,8 @@ from uvloop import new_event_loop
 
 from comlad.config import (
     DEVICE_ID,
-    Identity,
     OptionParser,
+    PeerIdentity,
     check_address,
     is_loopback,
     parse_ids,
@@ -143,7 +143,9 @@ def honest_client(options: argparse.Namespace) -> "Client":
         if options.insecure:
             message = "--insecure cannot be combined with --keys"
             raise ConfigError(message, key="--insecure", code="conflict")
-        keys = read_keys(options.keys, Identity.of_devices(devices) if devices else None).directory
+        keys = read_keys(
+            options.keys, PeerIdentity.of_devices(devices) if devices else None
+        ).directory
     elif not devices:
         raise ConfigError("--device is required without --keys", key="--device", code="missing")
     elif not options.insecure and not is_loopback(options.server):

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Collection, Sequence
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.engine import Roster
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
@@ -206,7 +206,7 @@ class Connections:
         if self._open is not None and not self.run_is_over:
             self.claims.add_metrics(metrics, self._open.plan.round)
 
-    def of_token(self, token: bytes, identity: Identity | None) -> Stream:
+    def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
         """The stream that a caller with this identity, if any, names by the token of its Welcome.
 
         Raises:

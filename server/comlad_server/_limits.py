@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
 
@@ -161,10 +161,10 @@ class CallLimit:
     """Limits the concurrent calls per certificate; without TLS there is no limit."""
 
     def __init__(self) -> None:
-        self._open: Counter[Identity] = Counter()
+        self._open: Counter[PeerIdentity] = Counter()
 
     @contextmanager
-    def count(self, identity: Identity | None) -> Iterator[None]:
+    def count(self, identity: PeerIdentity | None) -> Iterator[None]:
         """Count a call while the block runs; raises MessageError if too many are open."""
         if identity is None:
             yield

@@ -21,7 +21,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
-from comlad.config import SERVER, Identity, read_keys
+from comlad.config import SERVER, PeerIdentity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.runs import Finding
 from comlad_server._events import Observer
@@ -45,7 +45,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 class Call:
     """An open call and the peer's certificate."""
 
-    identity: Identity | None  # None without TLS
+    identity: PeerIdentity | None  # None without TLS
     serial_number: int = 0
     expires: float = 0.0  # Unix time
     end: Callable[[MessageError], object] = lambda _: None
@@ -71,7 +71,7 @@ class Peers:
 
     @contextmanager
     def admitted(
-        self, context: grpc.aio.ServicerContext[Any, Any], identity: Identity | None
+        self, context: grpc.aio.ServicerContext[Any, Any], identity: PeerIdentity | None
     ) -> Iterator[Call]:
         """Admit a call while the block runs, or raise MessageError for a revoked certificate.
 

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.datasets import open_columns, weights_by_samples
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
@@ -172,7 +172,7 @@ class TrainingService:
             case Exception() as unexpected:
                 raise unexpected
 
-    async def _read_join(self, context: _Context, identity: Identity | None) -> tuple[int, ...]:
+    async def _read_join(self, context: _Context, identity: PeerIdentity | None) -> tuple[int, ...]:
         """Read Join; returns the ids of its devices."""
         data = await _read_within(_JOIN_S, context, self._join_lock.of(context.peer()))
         if not isinstance(data, bytes):
@@ -181,7 +181,7 @@ class TrainingService:
         return parse_join(request, self._prepared.experiment.devices.count, identity)
 
     def _accept(
-        self, context: _Context, devices: tuple[int, ...], identity: Identity | None
+        self, context: _Context, devices: tuple[int, ...], identity: PeerIdentity | None
     ) -> Stream:
         """Register the stream of these devices and send Welcome."""
         peer = context.peer()

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from comlad.config import SERVER, Identity, Keys, is_loopback, parse_identity, read_keys
+from comlad.config import SERVER, Keys, PeerIdentity, is_loopback, parse_identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
 from comlad_server.certificates import check_dates, check_keys, file_times
 
@@ -76,7 +76,7 @@ class CertificateReloader:
         return _configuration(keys)
 
 
-def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
+def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
     """The identity in the peer's certificate; None for a call without TLS."""
     properties = context.auth_context()
     # Fail closed: any other transport type requires a certificate.
@@ -94,17 +94,17 @@ def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | Non
     return identity
 
 
-def device_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
+def device_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
     """Like `peer_identity`, but accept only devices."""
     return _with_role(peer_identity(context), "device")
 
 
-def watcher_identity(context: grpc.aio.ServicerContext[Any, Any]) -> Identity | None:
+def watcher_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
     """Like `peer_identity`, but refuse devices, which must not see each other's addresses."""
     return _with_role(peer_identity(context), "watcher")
 
 
-def _with_role(identity: Identity | None, role: str) -> Identity | None:
+def _with_role(identity: PeerIdentity | None, role: str) -> PeerIdentity | None:
     if identity is not None and (identity.role == "devices") != (role == "device"):
         reason = f"this call requires a {role}'s certificate, not that of {identity}"
         raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")

@@ -14,7 +14,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from comlad.config import SERVER, SERVER_NAME, Identity, Keys, read_keys
+from comlad.config import SERVER, SERVER_NAME, Keys, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
 from comlad.runs import reading
 
@@ -43,7 +43,7 @@ class RevocationList:
     dates: Mapping[int, datetime] = field(default_factory=dict)  # by serial number
 
 
-def check_keys(keys: Keys, identity: Identity) -> x509.Certificate:
+def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     """Check that the key, certificate and CA match each other and the identity."""
     directory = keys.directory
     ca = _load(directory / "ca.pem", keys.ca)

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from expected_errors import raises
 
-from comlad.config import SERVER, WATCHER, Identity, read_keys
+from comlad.config import SERVER, WATCHER, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
 from comlad_deploy.keys import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
@@ -50,9 +50,9 @@ def test_creates_one_key_for_a_host_with_several_devices(tmp_path: Path) -> None
 
     assert [key.identity for key in keys] == [
         SERVER,
-        Identity.of_devices([0, 1, 2, 7]),
-        Identity.of_devices([3]),
-        Identity.of_devices([4, 5, 6]),
+        PeerIdentity.of_devices([0, 1, 2, 7]),
+        PeerIdentity.of_devices([3]),
+        PeerIdentity.of_devices([4, 5, 6]),
         WATCHER,
     ]
 
@@ -220,7 +220,7 @@ def test_accepts_empty_key_directories(tmp_path: Path) -> None:
 
     make_keys(tmp_path, 1)
 
-    check_keys(read_keys(tmp_path / "device-0"), Identity.of_devices([0]))
+    check_keys(read_keys(tmp_path / "device-0"), PeerIdentity.of_devices([0]))
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
 from comlad_server._limits import (
@@ -179,7 +179,7 @@ class TestRejectionBudget:
 
 
 def test_a_key_has_four_calls_for_each_of_its_devices() -> None:
-    limit, key = CallLimit(), Identity.of_devices([0, 1])
+    limit, key = CallLimit(), PeerIdentity.of_devices([0, 1])
     calls = [limit.count(key) for _ in range(9)]
     for call in calls[:8]:
         call.__enter__()

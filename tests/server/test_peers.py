@@ -8,14 +8,14 @@ from typing import Any, cast
 import pytest
 from expected_errors import raises
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.errors import MessageError, Status
 from comlad_deploy.keys import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_server import _peers
 from comlad_server._peers import Peers
 
-DEVICE = Identity.of_devices([0])
+DEVICE = PeerIdentity.of_devices([0])
 
 
 @pytest.fixture(autouse=True)

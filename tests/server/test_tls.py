@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 from expected_errors import raises
 
-from comlad.config import SERVER, Identity, read_keys
+from comlad.config import SERVER, PeerIdentity, read_keys
 from comlad.errors import ErrorCode, MessageError, Status
 from comlad_deploy.keys import make_keys
 from comlad_server._tls import (
@@ -175,7 +175,7 @@ def test_a_peer_without_tls_has_no_identity() -> None:
 def test_the_identity_of_a_peer_is_in_its_certificate() -> None:
     peer = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:devices:0-4,7")
 
-    assert peer_identity(peer) == Identity.of_devices([0, 1, 2, 3, 4, 7])
+    assert peer_identity(peer) == PeerIdentity.of_devices([0, 1, 2, 3, 4, 7])
 
 
 @pytest.mark.parametrize(

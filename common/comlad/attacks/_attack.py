@@ -20,7 +20,7 @@ from comlad.attacks._protocol import (
     StatefulAttack,
     View,
 )
-from comlad.config import error_context, load_parts, require
+from comlad.config import error_context, load_references, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 
@@ -125,7 +125,7 @@ def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[st
             message = f"pass {', '.join(parameters)} to {type(kind).__name__}, not to attack()"
             raise ConfigError(message, key=next(iter(parameters)), code="conflict")
         return kind
-    table = load_parts({**({"kind": kind} if isinstance(kind, str) else kind), **parameters})
+    table = load_references({**({"kind": kind} if isinstance(kind, str) else kind), **parameters})
     if "aggregator" in table:
         table["aggregator"] = Aggregation.of(table["aggregator"])
     return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))

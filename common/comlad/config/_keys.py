@@ -36,7 +36,7 @@ _DEVICES = "devices:"
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class PeerIdentity:
     """The holder of a certificate.
 
     Args:
@@ -48,7 +48,7 @@ class Identity:
     ranges: tuple[range, ...] = ()
 
     @classmethod
-    def of_devices(cls, ids: Iterable[int]) -> "Identity":
+    def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
         """The identity of a host with these devices."""
         return cls("devices", parse_ranges("devices", write_ids(ids)))
 
@@ -67,7 +67,7 @@ class Identity:
     def count(self) -> int:
         return sum(map(len, self.ranges))
 
-    def covers(self, other: "Identity") -> bool:
+    def covers(self, other: "PeerIdentity") -> bool:
         """Return True if this identity has the role and all the devices of `other`."""
         return self.role == other.role and all(
             any(ids.start in own and ids[-1] in own for own in self.ranges) for ids in other.ranges
@@ -90,10 +90,10 @@ class Identity:
         )
 
 
-SERVER, WATCHER = Identity("server"), Identity("watcher")
+SERVER, WATCHER = PeerIdentity("server"), PeerIdentity("watcher")
 
 
-def parse_identity(uri: str) -> Identity:
+def parse_identity(uri: str) -> PeerIdentity:
     """Parse the URI in a certificate; raises ConfigError if it is not a comlad identity."""
     for identity in (SERVER, WATCHER):
         if uri == identity.uri:
@@ -102,7 +102,7 @@ def parse_identity(uri: str) -> Identity:
     if not uri.startswith(prefix):
         raise invalid("name", uri[:100], f"must be {prefix}IDS, {SERVER.uri} or {WATCHER.uri}")
     ranges = parse_ranges("name", uri.removeprefix(prefix))
-    return Identity("devices", tuple(sorted(ranges, key=lambda ids: ids.start)))
+    return PeerIdentity("devices", tuple(sorted(ranges, key=lambda ids: ids.start)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ class Keys:
     key: bytes = field(repr=False)
 
 
-def read_keys(directory: Path, identity: Identity | None = None) -> Keys:
+def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
     """Read the credentials in a directory, or in its subdirectory for an identity.
 
     Args:
@@ -134,7 +134,7 @@ def read_keys(directory: Path, identity: Identity | None = None) -> Keys:
         return Keys(own, *(_read(own / name) for name in ("ca.pem", "cert.pem", "key.pem")))
 
 
-def key_directories(directory: Path) -> dict[str, Identity]:
+def key_directories(directory: Path) -> dict[str, PeerIdentity]:
     """The identity of each certificate subdirectory, derived from its name."""
     directories = {}
     for entry in directory.iterdir():
@@ -146,7 +146,7 @@ def key_directories(directory: Path) -> dict[str, Identity]:
     return directories
 
 
-def _find(directory: Path, identity: Identity | None) -> Path:
+def _find(directory: Path, identity: PeerIdentity | None) -> Path:
     directories = key_directories(directory)
     if identity is None:
         matches = [name for name, holder in directories.items() if holder.role == "devices"]

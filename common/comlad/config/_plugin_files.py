@@ -1,8 +1,8 @@
 """Load the classes and functions that an experiment references as "FILE.py:NAME".
 
 The key `kind` references a component class ("./my_attack.py:Mirror"); any other key references a
-function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_parts` handles local
-experiment files and options. `load_announced_parts` handles the files that a server announces by
+function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_references` handles local
+experiment files and options. `load_announced_references` handles the files that a server announces by
 name and SHA-256, and searches only the --code directories. Lookups never execute a file, so a
 network message cannot make a process run code that its user did not provide.
 """
@@ -38,7 +38,7 @@ def is_reference(value: object) -> bool:
     return isinstance(value, str) and (".py:" in value or value.endswith(".py"))
 
 
-def load_parts(tables: Any, directory: PurePath | None = None) -> Any:
+def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     """Load everything that nested tables reference, and return them with absolute paths.
 
     Args:
@@ -57,7 +57,7 @@ def load_parts(tables: Any, directory: PurePath | None = None) -> Any:
     return _replace_references(tables, load)
 
 
-def loaded_part(kind: str) -> type[Any]:
+def loaded_class(kind: str) -> type[Any]:
     """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
     part = _loaded.get(kind)
     if not isinstance(part, type):
@@ -105,7 +105,7 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
     return _replace_references(tables, lambda _, reference: PurePath(reference).name), digests
 
 
-def load_announced_parts(
+def load_announced_references(
     tables: Any, digests: Mapping[str, bytes], directories: Sequence[Path]
 ) -> Any:
     """Load the tables and digests of a server's `without_directories` from --code directories.
@@ -123,7 +123,7 @@ def load_announced_parts(
 
 
 def _not_loaded(key: str, reference: str) -> ConfigError:
-    message = f"{reference} is not loaded; call read_experiment or load_parts first"
+    message = f"{reference} is not loaded; call read_experiment or load_references first"
     return ConfigError(message, key=key, code="unknown-name")
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from comlad.config._checks import error_context, invalid
 from comlad.config._fields import read_fields, write_fields
 from comlad.config._names import unknown
-from comlad.config._plugin_files import is_reference, loaded_part, reference_of
+from comlad.config._plugin_files import is_reference, loaded_class, reference_of
 from comlad.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Registry(Generic[T]):
         if kind in self.admitted:
             return self.admitted[kind]
         if is_reference(kind):
-            return self._checked(kind, loaded_part(kind))
+            return self._checked(kind, loaded_class(kind))
         entries = self._entry_points()
         if kind not in entries:
             raise unknown(self.family.removesuffix("s"), kind, [*self.builtin, *entries])

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import DEVICE_ID, invalid, load_parts, require
+from comlad.config import DEVICE_ID, invalid, load_references, require
 from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import Encoding, Scales, balanced_weights
 from comlad.datasets._plausibility import class_warnings, column_warnings
@@ -40,7 +40,7 @@ def read_device_samples(
     encoding, samples = described_encoding(problem), {}
     for device in sorted(devices):
         # A Python file is executed only if --data names it.
-        own = load_parts({"data": source.replace(DEVICE_ID, str(device))})["data"]
+        own = load_references({"data": source.replace(DEVICE_ID, str(device))})["data"]
         read = problem.read_privately if private else problem.read_source
         arrange = encoding.arranged_privately if private else encoding.arranged
         samples[device] = arrange(own, replace(read(own), test=None))

@@ -2,7 +2,7 @@
 
 from comlad.experiment._build import secrets_of
 from comlad.experiment._compatibility import CONFLICTS, Conflict, Setup, check_compatibility
-from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
 from comlad.experiment._prepare import prepare
 from comlad.experiment._prepared import Prepared
@@ -25,9 +25,9 @@ from comlad.experiment._warnings import experiment_warnings, run_warnings
 __all__ = [
     "CONFLICTS",
     "PRESETS",
-    "Command",
     "Conflict",
     "Experiment",
+    "ExternalAttack",
     "Prepared",
     "Setup",
     "changed_tables",

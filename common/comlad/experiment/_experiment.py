@@ -23,7 +23,7 @@ from comlad.steps import Step
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class ExternalAttack:
     """An attack run by an external program: `[attack] command = ["./my-attacker"]`.
 
     One process is started for each Byzantine device, with COMLAD_SERVER (HOST:PORT) and
@@ -57,7 +57,7 @@ class Experiment:
     estimator: Estimator
     compressor: Compressor
     aggregator: Aggregation
-    attack: Attack | Command | None
+    attack: Attack | ExternalAttack | None
     step: Step
     downlink: Downlink
     sampling: Sampling = field(default_factory=Sampling)

@@ -14,7 +14,7 @@ from comlad.engine import DeviceGroup, HookState, Roster, RoundHook, ServerState
 from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.experiment._build import build_method, secrets_of
-from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._model_quality import evaluate_model
 from comlad.experiment._start import read_start
 from comlad.experiment._summary import summarize
@@ -105,7 +105,7 @@ class Prepared:
     def device_group(self) -> DeviceGroup:
         experiment, secrets = self.experiment, secrets_of(self.experiment)
         experiment.check_compatibility("inprocess")
-        assert not isinstance(experiment.attack, Command)
+        assert not isinstance(experiment.attack, ExternalAttack)
         self.check_device_data()
         keys = dict(enumerate(secrets.keys))
         return device_group(self.method, keys, experiment.attack, experiment.attack_target, secrets)

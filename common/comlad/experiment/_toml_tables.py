@@ -19,7 +19,7 @@ from comlad.config import (
     Registry,
     error_context,
     invalid,
-    load_parts,
+    load_references,
     parse_assignment,
     read_fields,
     read_toml,
@@ -31,7 +31,7 @@ from comlad.config import (
 from comlad.engine import AttackTarget, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._presets import PRESETS, Given, fill_in
 from comlad.method import Downlink, Local, Sampling
 from comlad.privacy import Privacy
@@ -172,7 +172,7 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         tables["audit"] = write_fields(experiment.audit)
     if experiment.privacy is not None:
         tables["privacy"] = write_fields(experiment.privacy)
-    if isinstance(experiment.attack, Command):
+    if isinstance(experiment.attack, ExternalAttack):
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
         tables["attack"] = ATTACKS.write(experiment.attack)
@@ -336,7 +336,7 @@ def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
         return {"command"}
     registry, default = _COMPONENTS[name]
     try:
-        kind = load_parts({"kind": table.get("kind", default)}, directory)["kind"]
+        kind = load_references({"kind": table.get("kind", default)}, directory)["kind"]
         return _field_names(registry.lookup(str(kind)))
     except ConfigError:  # `read_experiment` reports it, unless the kind is replaced
         return set()
@@ -351,7 +351,7 @@ def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
         hint = f"set {name}.{key} instead"
         raise invalid(name, table, "must be a table", hint, code="wrong-type")
     with error_context(f"[{name}]"):
-        return load_parts(table, directory)
+        return load_references(table, directory)
 
 
 def _read_settings(tables: Mapping[str, Any], name: str) -> Any:
@@ -386,14 +386,14 @@ def _read_attack(
     devices: Devices,
     aggregation: Aggregation,
     directory: PurePath | None,
-) -> Attack | Command | None:
+) -> Attack | ExternalAttack | None:
     if "attack" not in tables:
         return None
     table = tables["attack"]
     with error_context("[attack]"):
         if "command" not in table:
             return ATTACKS.read(_with_known_parameters(table, devices, aggregation), ["replaces"])
-        attack = read_fields(Command, table)
+        attack = read_fields(ExternalAttack, table)
     program = attack.command[0]
     if directory is not None and "/" in program:  # otherwise it is looked up on the PATH
         return replace(attack, command=(str(directory / program), *attack.command[1:]))

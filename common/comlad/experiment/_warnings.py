@@ -18,7 +18,7 @@ from comlad.coding import DecodableCoding
 from comlad.compression import RandomSparsification, TopK, chain_stages, mask_scope
 from comlad.datasets import SampleData, weights_by_samples
 from comlad.estimators import Ef14
-from comlad.experiment._experiment import Command, Experiment
+from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
 from comlad.rng import Stream, run_generator
@@ -86,7 +86,7 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
     attack, devices = experiment.attack, experiment.devices
     if attack is not None and devices.byzantine_count == 0:
         yield "[attack] has no effect because [devices] byzantine = 0"
-    elif isinstance(attack, ReportsNoEffect) and not isinstance(attack, Command):
+    elif isinstance(attack, ReportsNoEffect) and not isinstance(attack, ExternalAttack):
         reason = attack.no_effect(devices.participants, experiment.rounds)
         if reason is not None:
             yield f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"

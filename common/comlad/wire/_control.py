@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from comlad.config import Identity
+from comlad.config import PeerIdentity
 from comlad.datasets import Scales
 from comlad.engine import Arithmetic
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
@@ -57,7 +57,7 @@ def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
 
 
 def parse_join(
-    request: pb.TrainRequest, device_count: int, identity: Identity | None = None
+    request: pb.TrainRequest, device_count: int, identity: PeerIdentity | None = None
 ) -> tuple[int, ...]:
     """Check the first message of a stream and return the ids of its devices.
 

@@ -19,7 +19,7 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import Registry, load_announced_parts, read_fields, without_directories
+from comlad.config import Registry, load_announced_references, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
 from comlad.engine import (
     Arithmetic,
@@ -367,7 +367,7 @@ def _decode_component(family: Registry[T], component: pb.Component, code: Sequen
         table: Any = json.loads(component.parameters)
         if not isinstance(table, dict):
             raise ValueError("the parameters are not a JSON object")
-        table = load_announced_parts({**table, "kind": component.kind}, digests, code)
+        table = load_announced_references({**table, "kind": component.kind}, digests, code)
     except (ValueError, RecursionError) as error:
         raise _unusable(family.family, error) from error
     with _from_server(family.family):

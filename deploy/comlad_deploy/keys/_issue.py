@@ -13,7 +13,15 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids, read_keys, require
+from comlad.config import (
+    SERVER,
+    WATCHER,
+    PeerIdentity,
+    key_directories,
+    parse_ids,
+    read_keys,
+    require,
+)
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
 from comlad_deploy.keys._revocation import (
@@ -41,7 +49,7 @@ _AUTHORITY_DAYS = 5 * 365
 class IssuedKey:
     """A private key and its certificate, in a directory to be copied to one host."""
 
-    identity: Identity
+    identity: PeerIdentity
     directory: Path
     expires: datetime
     new: bool  # False if the key already existed
@@ -105,7 +113,7 @@ def _writing_to(directory: Path) -> Iterator[None]:
         raise ConfigError(f"cannot write to {directory} ({error})", code="unwritable") from error
 
 
-def _identities(devices: int, groups: Sequence[str]) -> list[Identity]:
+def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
     require(1 <= devices <= 10**5, "--devices", devices, "must be from 1 to 100000")
     ungrouped = set(range(devices))
     hosts: list[tuple[int, ...]] = []
@@ -116,7 +124,7 @@ def _identities(devices: int, groups: Sequence[str]) -> list[Identity]:
         ungrouped.difference_update(ids)
         hosts.append(ids)
     hosts += [(device,) for device in ungrouped]
-    return [SERVER, *(Identity.of_devices(ids) for ids in sorted(hosts, key=min)), WATCHER]
+    return [SERVER, *(PeerIdentity.of_devices(ids) for ids in sorted(hosts, key=min)), WATCHER]
 
 
 def _authority(directory: Path, now: datetime, validity: timedelta) -> Authority:
@@ -155,7 +163,7 @@ def _check_empty(directory: Path) -> None:
 
 def _make_key(
     directory: Path,
-    identity: Identity,
+    identity: PeerIdentity,
     authority: Authority,
     now: datetime,
     validity: timedelta,

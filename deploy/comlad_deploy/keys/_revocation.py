@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from comlad.config import SERVER, WATCHER, Identity, key_directories, parse_ids, unreadable
+from comlad.config import SERVER, WATCHER, PeerIdentity, key_directories, parse_ids, unreadable
 from comlad.errors import ConfigError
 from comlad_deploy.files import write_bytes
 from comlad_deploy.keys._x509 import (
@@ -31,7 +31,7 @@ _FILE = "crl.pem"
 class RevokedKey:
     """A key that the server rejects even though its certificate has not expired."""
 
-    identity: Identity
+    identity: PeerIdentity
     since: datetime
     expires: datetime
 
@@ -87,7 +87,7 @@ def _write(
     copy_to_server(directory)
 
 
-def _parse_members(members: str) -> set[Identity]:
+def _parse_members(members: str) -> set[PeerIdentity]:
     names = [name.strip() for name in members.split(",")]
     if SERVER.role in names:
         message = (
@@ -98,7 +98,7 @@ def _parse_members(members: str) -> set[Identity]:
     if names == [WATCHER.role]:
         return {WATCHER}
     ids = parse_ids("--revoke", ",".join(name for name in names if name != WATCHER.role))
-    devices = {Identity.of_devices([device]) for device in ids}
+    devices = {PeerIdentity.of_devices([device]) for device in ids}
     return devices | {WATCHER} if WATCHER.role in names else devices
 
 

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from comlad.config import SERVER_NAME, Identity, parse_identity, unreadable
+from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
 from comlad.errors import ConfigError
 from comlad_server.certificates import RevocationList
 
@@ -51,7 +51,7 @@ def issue_authority(
 def issue_certificate(
     authority: Authority,
     key: ec.EllipticCurvePublicKey,
-    identity: Identity,
+    identity: PeerIdentity,
     now: datetime,
     validity: timedelta,
 ) -> x509.Certificate:
@@ -93,7 +93,7 @@ def issue_revocation_list(
     return builder.sign(authority.key, hashes.SHA256())
 
 
-def identity_of(certificate: x509.Certificate) -> Identity:
+def identity_of(certificate: x509.Certificate) -> PeerIdentity:
     """Read the identity from a certificate created by `issue_certificate`."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)

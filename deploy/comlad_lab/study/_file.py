@@ -10,7 +10,7 @@ from typing import Any, Literal
 from comlad.config import (
     error_context,
     invalid,
-    load_parts,
+    load_references,
     read_fields,
     read_toml,
     require,
@@ -245,11 +245,11 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
         for name, options in (("tune", Tuning), ("search", Search)):
             if name in tables:
                 with error_context(f"[{name}]"):
-                    table = load_parts(_table(tables, name), directory)
+                    table = load_references(_table(tables, name), directory)
                     settings[name] = read_fields(options, table)
         if keys.claims is not None:
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
-            settings |= load_parts({"claims": claims}, directory)
+            settings |= load_references({"claims": claims}, directory)
         return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
 
 
@@ -270,9 +270,9 @@ def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any
 def _table_options(table: Tables, directory: Path) -> TableOptions:
     """Read a [table] and load the functions that it names."""
     with error_context("[table]"):
-        table = load_parts(table, directory)
+        table = load_references(table, directory)
         if isinstance(values := table.get("value"), list):
-            loaded = [load_parts({"value": value}, directory)["value"] for value in values]
+            loaded = [load_references({"value": value}, directory)["value"] for value in values]
             table = {**table, "value": loaded}
         return read_fields(TableOptions, table)
 

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.config import SERVER, WATCHER, Identity, parse_identity, read_keys
+from comlad.config import SERVER, WATCHER, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError
 
 PEM = "-----BEGIN SOMETHING-----\n"
@@ -12,8 +12,8 @@ PEM = "-----BEGIN SOMETHING-----\n"
 IDENTITIES = {
     "urn:comlad:server": SERVER,
     "urn:comlad:watcher": WATCHER,
-    "urn:comlad:devices:3": Identity.of_devices([3]),
-    "urn:comlad:devices:0-4,7": Identity.of_devices([7, 4, 3, 2, 1, 0]),
+    "urn:comlad:devices:3": PeerIdentity.of_devices([3]),
+    "urn:comlad:devices:0-4,7": PeerIdentity.of_devices([7, 4, 3, 2, 1, 0]),
 }
 
 
@@ -77,16 +77,16 @@ def test_takes_no_memory_for_a_billion_devices() -> None:
     [
         (SERVER, "the server"),
         (WATCHER, "the watcher"),
-        (Identity.of_devices([3]), "device 3"),
-        (Identity.of_devices([0, 1, 4]), "devices 0-1,4"),
+        (PeerIdentity.of_devices([3]), "device 3"),
+        (PeerIdentity.of_devices([0, 1, 4]), "devices 0-1,4"),
     ],
 )
-def test_names_an_identity_in_messages(identity: Identity, text: str) -> None:
+def test_names_an_identity_in_messages(identity: PeerIdentity, text: str) -> None:
     assert str(identity) == text
 
 
 def test_shortens_the_name_of_many_devices() -> None:
-    text = str(Identity.of_devices(range(0, 10_000, 2)))
+    text = str(PeerIdentity.of_devices(range(0, 10_000, 2)))
 
     assert text.startswith("devices 0,2,4,")
     assert text.endswith(" and more")
@@ -108,13 +108,13 @@ def place(directory: Path, *names: str) -> Path:
     [
         (SERVER, "server"),
         (WATCHER, "watcher"),
-        (Identity.of_devices([5]), "device-5"),
-        (Identity.of_devices([1]), "devices-0-3"),
-        (Identity.of_devices([1, 3]), "devices-0-3"),
-        (Identity.of_devices([3, 7]), "devices-0-4,7"),
+        (PeerIdentity.of_devices([5]), "device-5"),
+        (PeerIdentity.of_devices([1]), "devices-0-3"),
+        (PeerIdentity.of_devices([1, 3]), "devices-0-3"),
+        (PeerIdentity.of_devices([3, 7]), "devices-0-4,7"),
     ],
 )
-def test_finds_the_keys_of_an_identity(tmp_path: Path, identity: Identity, name: str) -> None:
+def test_finds_the_keys_of_an_identity(tmp_path: Path, identity: PeerIdentity, name: str) -> None:
     names = ["server", "watcher", "device-5", "device-1-copy", "devices-0-3", "devices-0-4,7"]
     keys = read_keys(place(tmp_path, *names), identity)
 
@@ -124,9 +124,9 @@ def test_finds_the_keys_of_an_identity(tmp_path: Path, identity: Identity, name:
     assert keys.key.decode() == f"{PEM}key.pem of {name}"
 
 
-@pytest.mark.parametrize("identity", [None, SERVER, Identity.of_devices([3])])
+@pytest.mark.parametrize("identity", [None, SERVER, PeerIdentity.of_devices([3])])
 def test_reads_a_directory_that_has_the_keys_itself(
-    tmp_path: Path, identity: Identity | None
+    tmp_path: Path, identity: PeerIdentity | None
 ) -> None:
     own = place(tmp_path, "any") / "any"
 
@@ -146,8 +146,10 @@ def test_refuses_to_choose_between_devices_keys(tmp_path: Path) -> None:
         read_keys(tmp_path)
 
 
-@pytest.mark.parametrize("identity", [Identity.of_devices([2]), Identity.of_devices([3, 4])])
-def test_lists_the_keys_that_are_there(tmp_path: Path, identity: Identity) -> None:
+@pytest.mark.parametrize(
+    "identity", [PeerIdentity.of_devices([2]), PeerIdentity.of_devices([3, 4])]
+)
+def test_lists_the_keys_that_are_there(tmp_path: Path, identity: PeerIdentity) -> None:
     place(tmp_path, "device-3", "server")
 
     with raises("missing", "--keys") as caught:

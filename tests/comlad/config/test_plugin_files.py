@@ -10,10 +10,10 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import (
-    load_announced_parts,
-    load_parts,
+    load_announced_references,
+    load_references,
+    loaded_class,
     loaded_function,
-    loaded_part,
     referenced_files,
     without_directories,
 )
@@ -48,17 +48,17 @@ def write(tmp_path: Path) -> Write:
 def test_loads_a_class_relative_to_the_directory(write: Write) -> None:
     path = write()
 
-    table = load_parts({"kind": "./my_attack.py:Mirror", "factor": 2}, path.parent)
+    table = load_references({"kind": "./my_attack.py:Mirror", "factor": 2}, path.parent)
 
     assert table == {"kind": f"{path}:Mirror", "factor": 2}
-    assert loaded_part(table["kind"])().factor == -1.0
+    assert loaded_class(table["kind"])().factor == -1.0
 
 
 def test_loads_classes_at_any_depth(write: Write) -> None:
     kind = f"{write()}:Mirror"
     tables = {"kind": "mean", "before": [{"kind": "my_attack.py:Mirror"}, {"kind": "nnm"}]}
 
-    loaded = load_parts(tables, Path(kind).parent)
+    loaded = load_references(tables, Path(kind).parent)
 
     assert loaded == {"kind": "mean", "before": [{"kind": kind}, {"kind": "nnm"}]}
 
@@ -66,7 +66,7 @@ def test_loads_classes_at_any_depth(write: Write) -> None:
 def test_loads_functions_that_other_keys_name(write: Write) -> None:
     path = write()
 
-    table = load_parts({"kind": "mlp", "loss": "./my_attack.py:double"}, path.parent)
+    table = load_references({"kind": "mlp", "loss": "./my_attack.py:double"}, path.parent)
 
     assert table == {"kind": "mlp", "loss": f"{path}:double"}
     assert loaded_function(table["loss"])(4) == 8
@@ -75,24 +75,24 @@ def test_loads_functions_that_other_keys_name(write: Write) -> None:
 
 def test_runs_a_file_once_until_its_text_changes(write: Write) -> None:
     kind = f"{write()}:Mirror"
-    load_parts({"kind": kind})
-    first = loaded_part(kind)
+    load_references({"kind": kind})
+    first = loaded_class(kind)
 
-    load_parts({"kind": kind})
-    assert loaded_part(kind) is first
+    load_references({"kind": kind})
+    assert loaded_class(kind) is first
 
     write(MIRROR.replace("-1.0", "-3.0"))
-    load_parts({"kind": kind})
-    assert loaded_part(kind)().factor == -3.0
+    load_references({"kind": kind})
+    assert loaded_class(kind)().factor == -3.0
 
 
 def test_finds_modules_beside_the_file(write: Write) -> None:
     write("FACTOR = -7.0", "factors_of_mirrors.py")
     path = write("from factors_of_mirrors import FACTOR\n" + MIRROR.replace("-1.0", "FACTOR"))
 
-    kind = load_parts({"kind": f"{path}:Mirror"})["kind"]
+    kind = load_references({"kind": f"{path}:Mirror"})["kind"]
 
-    assert loaded_part(kind)().factor == -7.0
+    assert loaded_class(kind)().factor == -7.0
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_refuses_a_reference(
     write: Write, key: str, reference: str, code: ErrorCode, fact: str
 ) -> None:
     with raises(code, key) as caught:
-        load_parts({key: reference}, write().parent)
+        load_references({key: reference}, write().parent)
 
     assert fact in str(caught.value)
 
@@ -128,7 +128,7 @@ def test_gives_the_error_of_a_file_that_fails(write: Write, text: str, reason: s
     path = write(text)
 
     with raises("unreadable", "kind") as caught:
-        load_parts({"kind": "my_attack.py:Mirror"}, path.parent)
+        load_references({"kind": "my_attack.py:Mirror"}, path.parent)
 
     assert reason in str(caught.value)
 
@@ -138,7 +138,7 @@ class TestFromAServer:
 
     def test_names_files_without_their_directory(self, write: Write) -> None:
         path = write()
-        table = load_parts({"kind": f"{path}:Mirror", "loss": f"{path}:double", "factor": 2})
+        table = load_references({"kind": f"{path}:Mirror", "loss": f"{path}:double", "factor": 2})
 
         sent, digests = without_directories(table)
 
@@ -148,7 +148,7 @@ class TestFromAServer:
     def test_needs_files_with_different_names(self, write: Write, tmp_path: Path) -> None:
         (tmp_path / "other").mkdir()
         other = write(MIRROR + "\n", "other/my_attack.py")
-        table = load_parts({"kind": f"{write()}:Mirror", "loss": f"{other}:double"})
+        table = load_references({"kind": f"{write()}:Mirror", "loss": f"{other}:double"})
 
         with raises("conflict"):
             without_directories(table)
@@ -162,7 +162,7 @@ class TestFromAServer:
         path = write()
         digests = {"my_attack.py": sha256(path.read_bytes()).digest()}
 
-        table = load_announced_parts(
+        table = load_announced_references(
             {key: f"my_attack.py:{name}"},
             digests,
             [tmp_path / "other", tmp_path / "none", tmp_path],
@@ -177,7 +177,7 @@ class TestFromAServer:
         path = write("raise AssertionError('was run')")
 
         with raises("mismatch", "--code") as caught:
-            load_announced_parts({"loss": "my_attack.py:double"}, digests, [tmp_path])
+            load_announced_references({"loss": "my_attack.py:double"}, digests, [tmp_path])
 
         assert str(path) in str(caught.value)
 
@@ -187,7 +187,7 @@ class TestFromAServer:
         (tmp_path / "code").mkdir()
 
         with raises("invalid-value", "kind"):
-            load_announced_parts({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
+            load_announced_references({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
 
     @pytest.mark.parametrize("file", ["my_attack.py", "a" * 5000 + ".py"], ids=["short", "long"])
     def test_needs_a_directory_that_has_the_file(self, tmp_path: Path, file: str) -> None:
@@ -195,7 +195,7 @@ class TestFromAServer:
 
         for directories in ([], [tmp_path]):
             with raises("missing", "--code") as caught:
-                load_announced_parts(table, {}, directories)
+                load_announced_references(table, {}, directories)
             assert file in str(caught.value)
 
 
@@ -203,7 +203,7 @@ def test_never_runs_a_file_when_a_name_is_looked_up(write: Write) -> None:
     path = write("raise AssertionError('was run')")
 
     with raises("unknown-name"):
-        loaded_part(f"{path}:Mirror")
+        loaded_class(f"{path}:Mirror")
     with raises("unknown-name"):
         loaded_function(f"{path}:double")
 
@@ -212,16 +212,16 @@ def test_classes_can_be_pickled_also_if_another_file_imports_them(write: Write) 
     path = write(name="pickled_attack.py")
     write("from pickled_attack import Mirror\ndef make(): return Mirror(3)", "pickled-data.py")
 
-    table = load_parts(
+    table = load_references(
         {"data": "pickled-data.py:make", "kind": "pickled_attack.py:Mirror"}, path.parent
     )
 
     make = loaded_function(table["data"])
-    assert pickle.loads(pickle.dumps((make, make()))) == (make, loaded_part(table["kind"])(3))
+    assert pickle.loads(pickle.dumps((make, make()))) == (make, loaded_class(table["kind"])(3))
 
 
 def test_a_file_hides_no_module_with_its_name(write: Write) -> None:
-    table = load_parts({"data": f"{write(name='pickle.py')}:double"})
+    table = load_references({"data": f"{write(name='pickle.py')}:double"})
 
     assert sys.modules["pickle"] is pickle
     with pytest.raises(pickle.PicklingError, match="rename it: import pickle does not find"):

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.datasets import _sources, read_samples
 from comlad.errors import ErrorCode
 
@@ -224,7 +224,7 @@ class TestFunction:
             f"import numpy as np\nx, y = np.eye(3), [0, 1, 1]\ndef data():\n    return {result}\n"
         )
         (directory / "mine.py").write_text(text)
-        loaded = load_parts({"data": "./mine.py:data"}, directory)
+        loaded = load_references({"data": "./mine.py:data"}, directory)
         return str(loaded["data"])
 
     def test_returns_samples_and_perhaps_a_test_set(self, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.datasets import read_tokens
 from comlad.errors import ErrorCode
 
@@ -34,7 +34,7 @@ def test_calls_a_function(tmp_path: Path) -> None:
     code = "def pairs(): return {'input_ids': [[1, 2, 3]], 'labels': [[-100, -100, 3]]}"
     (tmp_path / "prompts.py").write_text(code)
 
-    source = load_parts({"data": "prompts.py:pairs"}, tmp_path)["data"]
+    source = load_references({"data": "prompts.py:pairs"}, tmp_path)["data"]
 
     assert read(source) == ([[1, 2, 3]], [[-100, -100, 3]])
 

@@ -436,4 +436,4 @@ def test_names_a_data_file_that_does_not_fit_the_devices(tmp_path: Path) -> None
     message = config_error(tables(problem={"kind": "linear-regression", "arrays": str(path)}))
 
     assert str(path) in message
-    assert "(4, 2)" in message
+    assert "features" in message

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from samples import small, with_estimator
 
-from comlad.config import loaded_part
+from comlad.config import loaded_class
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
 from comlad.session import simulate
@@ -81,7 +81,7 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
             if family == "estimators":
                 changes = with_estimator(kind) | changes
         prepared = small(**SPARSE | changes)
-        called = loaded_part(table["kind"]).called
+        called = loaded_class(table["kind"]).called
         called.clear()  # of the checks before the run
 
         list(simulate(prepared))

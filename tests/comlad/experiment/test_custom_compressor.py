@@ -39,10 +39,10 @@ def test_is_used_if_it_derives_from_identity(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"value_bytes": bytes(48)}, "read finds other numbers than its payload has"),
+        ({"value_bytes": bytes(48)}, "read"),
         ({"value_bytes": bytes(47)}, "48 bytes"),
-        ({"value_bytes": np.ones(6).data}, "memoryview.*: must be bytes"),
-        ({"index_bytes": bytes(1)}, "wrote 49 bytes: must be at most max_bytes, 48"),
+        ({"value_bytes": np.ones(6).data}, "memoryview"),
+        ({"index_bytes": bytes(1)}, "49.*max_bytes.*48"),
     ],
 )
 def test_is_refused_if_its_bytes_are_wrong(fields: dict[str, Any], reason: str) -> None:

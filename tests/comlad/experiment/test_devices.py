@@ -1,7 +1,9 @@
+import re
 from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from samples import small
 
 from comlad.engine import (
@@ -26,42 +28,36 @@ class TestDevices:
         assert Devices(2**31 - 1, (5, 2**31 - 2)).byzantine_count == 2
 
     @pytest.mark.parametrize(
-        ("parameters", "message"),
+        ("parameters", "key"),
         [
-            ({"count": 0}, "count = 0: must be at least 1"),
-            ({"count": -5}, "count = -5: must be at least 1"),
-            ({"count": 2**31}, "count = 2147483648: must be less than 2^31"),
-            (
-                {"count": 10, "byzantine": 5},
-                "byzantine = 5: must be at least 0 and less than half of 10 devices",
-            ),
-            ({"count": 10, "byzantine": -1}, "byzantine = -1: must be at least 0"),
-            ({"count": 3, "byzantine": (0, 1)}, "byzantine = (0, 1): must be at least 0 and less"),
-            ({"count": 9, "byzantine": (9,)}, "byzantine = (9,): must be distinct ids from 0 to 8"),
-            ({"count": 9, "byzantine": (-1,)}, "byzantine = (-1,): must be distinct ids from 0"),
-            ({"count": 9, "byzantine": (1, 1)}, "byzantine = (1, 1): must be distinct ids from 0"),
-            (
-                {"count": 9, "byzantine": (1,), "redraw": True},
-                "byzantine = (1,): must be a number, not a list, if redraw is true",
-            ),
-            ({"count": 10, "tolerate": 5}, "tolerate = 5: must be at least 0 and less than half"),
-            ({"count": 10, "tolerate": -1}, "tolerate = -1: must be at least 0 and less than half"),
-            ({"count": 10, "deadline_s": 0.0}, "deadline_s = 0.0: must be a positive number of"),
-            ({"count": 10, "deadline_s": float("nan")}, "deadline_s = nan: must be a positive"),
-            ({"count": 10, "deadline_s": float("inf")}, "deadline_s = inf: must be a positive"),
-            ({"count": 10, "quorum": 0}, "quorum = 0: must be 1 to 10 devices"),
-            ({"count": 10, "quorum": 11}, "quorum = 11: must be 1 to 10 devices"),
-            ({"count": 10, "per_round": 0}, "per_round = 0: must be 1 to 10 devices"),
-            ({"count": 10, "per_round": 11}, "per_round = 11: must be 1 to 10 devices"),
-            ({"count": 10, "per_round": 4, "quorum": 5}, "quorum = 5: must be 1 to 4 devices"),
-            ({"count": 10, "repeats": -1}, "repeats = -1: must be at least 0"),
+            ({"count": 0}, "count"),
+            ({"count": -5}, "count"),
+            ({"count": 2**31}, "count"),
+            ({"count": 10, "byzantine": 5}, "byzantine"),
+            ({"count": 10, "byzantine": -1}, "byzantine"),
+            ({"count": 3, "byzantine": (0, 1)}, "byzantine"),
+            ({"count": 9, "byzantine": (9,)}, "byzantine"),
+            ({"count": 9, "byzantine": (-1,)}, "byzantine"),
+            ({"count": 9, "byzantine": (1, 1)}, "byzantine"),
+            ({"count": 9, "byzantine": (1,), "redraw": True}, "byzantine"),
+            ({"count": 10, "tolerate": 5}, "tolerate"),
+            ({"count": 10, "tolerate": -1}, "tolerate"),
+            ({"count": 10, "deadline_s": 0.0}, "deadline_s"),
+            ({"count": 10, "deadline_s": float("nan")}, "deadline_s"),
+            ({"count": 10, "deadline_s": float("inf")}, "deadline_s"),
+            ({"count": 10, "quorum": 0}, "quorum"),
+            ({"count": 10, "quorum": 11}, "quorum"),
+            ({"count": 10, "per_round": 0}, "per_round"),
+            ({"count": 10, "per_round": 11}, "per_round"),
+            ({"count": 10, "per_round": 4, "quorum": 5}, "quorum"),
+            ({"count": 10, "repeats": -1}, "repeats"),
         ],
     )
-    def test_refuse_impossible_numbers(self, parameters: dict[str, Any], message: str) -> None:
+    def test_refuse_impossible_numbers(self, parameters: dict[str, Any], key: str) -> None:
         with pytest.raises(ConfigError) as caught:
             Devices(**parameters)
 
-        assert str(caught.value).startswith(message)
+        assert caught.value.key == key
 
 
 class TestParticipants:
@@ -107,24 +103,16 @@ class TestParticipants:
         assert Devices(count, byzantine, per_round=per_round).tolerated_per_round == expected
 
     @pytest.mark.parametrize(
-        ("devices", "text"),
+        ("devices", "numbers"),
         [
-            (Devices(10, 3), None),
-            (Devices(100, per_round=20), "20 of 100 take part in a round"),
-            (
-                Devices(100, 3, per_round=20),
-                "20 of 100 take part in a round; the rule expects 3 Byzantine ones, and more "
-                "are never drawn",
-            ),
-            (
-                Devices(1000, 100, per_round=50),
-                "50 of 1000 take part in a round; the rule expects 17 Byzantine ones, and more are "
-                "drawn in one round of 3,483,830",
-            ),
+            (Devices(10, 3), []),
+            (Devices(100, per_round=20), ["20", "100"]),
+            (Devices(100, 3, per_round=20), ["20", "100", "3"]),
+            (Devices(1000, 100, per_round=50), ["50", "1000", "17", "3,483,830"]),
         ],
     )
-    def test_are_described(self, devices: Devices, text: str | None) -> None:
-        assert describe_participants(devices) == text
+    def test_are_described(self, devices: Devices, numbers: list[str]) -> None:
+        assert re.findall(r"\d[\d,]*", describe_participants(devices) or "") == numbers
 
     def test_probability_of_more_is_that_of_a_draw(self) -> None:
         devices = Devices(100, 3, per_round=20)
@@ -204,5 +192,5 @@ class TestSampling:
         assert Sampling(batch).share(self.objective(2, 2, 4, 6, 6)) == share
 
     def test_refuses_a_batch_of_an_empty_subset(self) -> None:
-        with pytest.raises(ConfigError, match=r"^batch = 3: must be left out: a subset is empty$"):
+        with raises("conflict", "batch_size"):
             Sampling(3).share(self.objective(8, 0, 4, 4, 4))

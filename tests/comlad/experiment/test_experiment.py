@@ -6,8 +6,8 @@ from samples import small, tables, with_estimator
 
 from comlad.estimators import ESTIMATORS, ByzDashaPage, ByzVrMarina, Plain
 from comlad.experiment import (
-    Command,
     Experiment,
+    ExternalAttack,
     prepare,
     read_experiment,
     write_experiment,
@@ -21,7 +21,7 @@ def test_needs_an_attack_for_byzantine_devices() -> None:
 
 def test_needs_a_program_in_an_attack_command() -> None:
     with raises("invalid-value", "command"):
-        Command(())
+        ExternalAttack(())
 
 
 @pytest.mark.parametrize("seed", [0, 2**63 - 1])
@@ -59,11 +59,11 @@ class TestResolvedEstimator:
             ("byz-vr-marina", {}, {"probability": 2 / 3}),
             ("byz-vr-marina", WHOLE, {"probability": 1.0}),
             ("byz-vr-marina", QUARTER | WHOLE, {"probability": 1 / 4}),
-            ("byz-dasha-page", {}, {"probability": 1 / 2, "momentum": 1 / 2}),
+            ("byz-dasha-page", {}, {"probability": 1 / 2, "eta": 1 / 2}),
             (
                 "byz-dasha-page",
                 QUARTER | WHOLE,
-                {"probability": 1 / 5, "momentum": 1.0},
+                {"probability": 1 / 5, "eta": 1.0},
             ),
             ("diana", {}, {"rate": 2 / 3}),
             ("diana", WHOLE, {"rate": 1.0}),
@@ -80,7 +80,7 @@ class TestResolvedEstimator:
         assert found == {"kind": kind} | {key: pytest.approx(p) for key, p in expected.items()}
 
     def test_keeps_what_was_given(self) -> None:
-        estimator = {"kind": "byz-dasha-page", "probability": 0.125, "momentum": 0.75}
+        estimator = {"kind": "byz-dasha-page", "probability": 0.125, "eta": 0.75}
 
         fitted = small(compressor=self.SPARSE, estimator=estimator).experiment.estimator
 

@@ -36,8 +36,8 @@ from comlad.estimators import (
     Plain,
 )
 from comlad.experiment import (
-    Command,
     Experiment,
+    ExternalAttack,
     read_experiment,
     read_experiment_file,
     write_experiment,
@@ -158,7 +158,8 @@ experiments = st.builds(
         | st.builds(TrimmedMean, st.none() | st.integers(0, 5) | st.floats(0, 0.49)),
         st.lists(st.just(NearestNeighborMixing())).map(tuple),
     ),
-    attack=st.builds(SignFlip, finite) | st.builds(Command, st.lists(words, min_size=1).map(tuple)),
+    attack=st.builds(SignFlip, finite)
+    | st.builds(ExternalAttack, st.lists(words, min_size=1).map(tuple)),
     step=st.builds(Sgd, positive, st.floats(0, 1e9), cosine=st.booleans() | st.integers(1, 10**6))
     | st.builds(Adam, positive, milestones=st.lists(st.integers(1, 10**6)).map(tuple)),
     downlink=st.builds(
@@ -366,7 +367,7 @@ class TestRelativePaths:
 
         attack = read_experiment(given, PurePath("/exp")).attack
 
-        assert attack == Command((found, "./argument"))
+        assert attack == ExternalAttack((found, "./argument"))
 
     def test_are_left_alone_without_a_directory(self) -> None:
         given: dict[str, Any] = tables(
@@ -377,4 +378,4 @@ class TestRelativePaths:
         experiment = read_experiment(given)
 
         assert experiment.problem == LinearRegression(arrays="mine.npz")
-        assert experiment.attack == Command(("./attacker",))
+        assert experiment.attack == ExternalAttack(("./attacker",))

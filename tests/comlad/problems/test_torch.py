@@ -9,7 +9,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.datasets import Data, select_subsets
 from comlad.errors import ErrorCode
 from comlad.method import Local
@@ -38,7 +38,7 @@ def objective(model: str = "tiny", loss: str = "cross-entropy", **arrays: NDArra
             table[key] = f"{FILE}:{table[key]}"
     train = images() | arrays
     held_out = {name: train[name][:10] for name in ("features", "labels")}
-    return PROBLEMS.read(load_parts(table)).objective(Data(train, held_out))
+    return PROBLEMS.read(load_references(table)).objective(Data(train, held_out))
 
 
 def start(objective: Any, seed: int = 0) -> NDArray[np.float64]:

@@ -10,7 +10,7 @@ from parity import compare_engines
 from privacy_trials import BOUND, hit_rate, neighbours, private_tables, standard_error
 from samples import fresh_rng
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.datasets import Data
 from comlad.experiment import prepare, read_experiment
 from comlad.problems import PROBLEMS
@@ -24,7 +24,9 @@ IMAGES = fresh_rng().random((COUNT, 8, 8), np.float32)
 
 def table(model: str) -> dict[str, Any]:
     name = model if model in ("cnn", "mlp") else f"{FILE}:{model}"
-    return dict(load_parts({"kind": "torch", "model": name, "device": "cpu", "micro_batch": 4}))
+    return dict(
+        load_references({"kind": "torch", "model": name, "device": "cpu", "micro_batch": 4})
+    )
 
 
 def network(model: str, features: Any = IMAGES, **keys: Any) -> Any:

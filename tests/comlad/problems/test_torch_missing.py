@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Data
 
@@ -27,4 +27,4 @@ def test_says_so_if_the_model_is_in_a_file(monkeypatch: pytest.MonkeyPatch, tmp_
     (tmp_path / "nets.py").write_text("import torch")
 
     with pytest.raises(ConfigError, match=HINT):
-        load_parts({"model": "nets.py:cnn"}, tmp_path)
+        load_references({"model": "nets.py:cnn"}, tmp_path)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from samples import fresh_rng, name_of
 
-from comlad.config import load_parts
+from comlad.config import load_references
 from comlad.errors import ConfigError
 from comlad.steps import STEPS, DependsOnRounds, Step, StepState
 
@@ -88,7 +88,7 @@ class Descent:
 
 def test_refuses_a_step_without_a_state(tmp_path: Path) -> None:
     (tmp_path / "steps.py").write_text(WITHOUT_STATE)
-    table = load_parts({"kind": "steps.py:Descent"}, tmp_path)
+    table = load_references({"kind": "steps.py:Descent"}, tmp_path)
 
     with pytest.raises(ConfigError) as caught:
         STEPS.read(table)

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 from samples import first_plan, replies_to, small
 
-from comlad.config import Identity, parse_identity
+from comlad.config import PeerIdentity, parse_identity
 from comlad.engine import LastAccepted
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
@@ -71,14 +71,14 @@ class TestJoin:
     ) -> None:
         request = parse_request(encode_join(asked), MAX_JOIN_BYTES)
 
-        assert parse_join(request, 5, Identity.of_devices([0, 2, 3])) == devices
+        assert parse_join(request, 5, PeerIdentity.of_devices([0, 2, 3])) == devices
 
     @pytest.mark.parametrize("asked", [[1], [0, 1], [2**32 - 1]])
     def test_must_not_have_devices_of_a_different_certificate(self, asked: list[int]) -> None:
         request = parse_request(encode_join(asked), MAX_JOIN_BYTES)
 
         with pytest.raises(MessageError) as caught:
-            parse_join(request, 5, Identity.of_devices([0, 2, 3]))
+            parse_join(request, 5, PeerIdentity.of_devices([0, 2, 3]))
 
         assert f"device {asked[-1]} " in str(caught.value)
         assert caught.value.status is Status.PERMISSION_DENIED
