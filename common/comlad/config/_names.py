@@ -44,10 +44,11 @@ def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> Conf
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option."""
 
-    def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> Any:
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        args = sys.argv[1:] if args is None else list(args)
         known = [each for each in self._option_string_actions if each.startswith("--")]
         # Checked first, because argparse would report a missing option instead.
-        for word in sys.argv[1:] if args is None else args:
+        for word in args:
             if word == "--" or (self._subparsers and not word.startswith("-")):
                 break  # the parser of the subcommand checks the rest
             option = word.partition("=")[0]

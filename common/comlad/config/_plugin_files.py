@@ -1,10 +1,10 @@
 """Load the classes and functions that an experiment references as "FILE.py:NAME".
 
 The key `kind` references a component class ("./my_attack.py:Mirror"); any other key references a
-function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_references` handles local
-experiment files and options. `load_announced_references` handles the files that a server announces by
-name and SHA-256, and searches only the --code directories. Lookups never execute a file, so a
-network message cannot make a process run code that its user did not provide.
+function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_references` handles
+local experiment files and options. `load_announced_references` handles the files that a server
+announces by name and SHA-256, and searches only the --code directories. Lookups never execute a
+file, so a network message cannot make a process run code that its user did not provide.
 """
 
 import sys

@@ -125,7 +125,7 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         if not homes or f"[{table}]" in homes.values():
             raise
         raise ConfigError(
-            f"unknown key {error.key!r}; {key} belongs in {' or '.join(homes.values())}",
+            f"unknown key {error.key!r}; {key} belongs in {', or in '.join(homes.values())}",
             key=error.key,
             code=error.code if table in homes else "renamed",
         ) from error
@@ -276,9 +276,9 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
     filled_in = {}
     if "preset" in tables:
         preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
-        parsed = (_read_settings(tables, name) for name in ("devices", "local"))
-        given = Given(tables, *parsed, problem=_read_component(tables, "problem"))
-        if given.local.optimizer is None and preset.needs_optimizer:
+        devices, local = (_read_settings(tables, name) for name in ("devices", "local"))
+        given = Given(tables, devices, local, _read_component(tables, "problem"))
+        if local.optimizer is None and preset.needs_optimizer:
             example = '{ kind = "adamw", learning_rate = 2e-4 }'
             message = f"{source} requires a local optimizer; set local.optimizer = {example}"
             raise ConfigError(message, key="local.optimizer", code="missing")

@@ -94,6 +94,7 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
             "'momentum'",
             'estimator={kind="momentum",momentum=0.5}',
         ),
+        ('attack={kind="lone",beta=0.5}', "'momentum'", 'attack={kind="lone",momentum=0.5}'),
         ("compressor.values=float16", "'dtype'", "compressor.dtype=float16"),
         ("problem.standardise=true", "'standardize'", "problem.standardize=true"),
         ("step.warm_up=1", "'warmup'", "step.warmup=1"),
