@@ -17,7 +17,6 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from comlad.experiment._privacy_table import PRIVATE_ESTIMATORS
 from comlad_server._sent_rounds import SentRounds
 from loopback import loopback_server
 from parity import compare_engines
@@ -28,7 +27,7 @@ from comlad.datasets import read_device_samples
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, with_device_data
-from comlad.privacy import epsilon_of
+from comlad.privacy import PRIVATE_ESTIMATORS, epsilon_of
 from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
 from comlad.wire import encode_ready
@@ -70,7 +69,7 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
         ("audit={}", "[audit]"),
         ("problem={kind='quadratic'}", "problem.kind"),
         ("problem={kind='least-squares'}", "privacy.mode"),
-        ("problem.standardize=true", "have no noise"),
+        ("problem.standardize=true", "standardize"),
         ("attack.kind=ipm", "privacy.mode"),
         ("devices.redraw=true", "devices.redraw"),
         *((f"privacy.{key}={x}", key) for key in ("epsilon", "delta", "clip") for x in (0, "inf")),
