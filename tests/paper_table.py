@@ -21,7 +21,7 @@ MEAN: dict[str, Any] = {"kind": "mean"}
 TRIMMED: dict[str, Any] = {"kind": "trimmed-mean", "trim": 0.1}
 NNM: dict[str, Any] = TRIMMED | {"before": [{"kind": "nnm"}]}
 
-# Whether vectors are compressed, number of Byzantine devices, aggregator, load, reference ratios.
+# Compression on or off, number of Byzantine devices, aggregator, load, reference ratios.
 TABLE: dict[str, tuple[bool, int, dict[str, Any], int, list[float]]] = {
     "mean, d=1": (False, 20, MEAN, 1, [0.867, 0.784, 0.832, 0.849, 0.777]),
     "trimmed mean, d=1": (False, 20, TRIMMED, 1, [0.874, 0.776, 0.850, 0.868, 0.788]),

@@ -1,4 +1,4 @@
-"""A second, plain implementation of each stateful estimator, from its paper's recursion.
+"""A second, plain implementation of each estimator, from its paper's recursion.
 
 It shares no code with `comlad.estimators`, which is tested against it.
 """
@@ -42,10 +42,15 @@ class Device:
             s: The gradient at x_t, of all samples in a full round.
             old: The gradient of the same samples at x_{t−1}.
             g: The previous aggregate.
-            full: Whether devices use all their samples.
-            compress: C, with the rounding of what is sent.
+            full: If true, devices use all their samples.
+            compress: C, including the rounding of the message.
         """
         raise NotImplementedError
+
+
+class Plain(Device):
+    def round(self, s: Vector, old: Vector, g: Vector, full: bool, compress: Compress) -> Vector:
+        return compress(s)
 
 
 class Ef14(Device):
@@ -53,7 +58,7 @@ class Ef14(Device):
         self.e = self.zero
 
     def round(self, s: Vector, old: Vector, g: Vector, full: bool, compress: Compress) -> Vector:
-        p = s + self.e
+        p = s + float(self.p.get("decay", 1)) * self.e
         message = compress(p)
         self.e = p - message
         return message
@@ -179,6 +184,7 @@ class Diana(Device):
 
 
 RECURSIONS: dict[str, type[Device]] = {
+    "plain": Plain,
     "ef14": Ef14,
     "ef21": Ef21,
     "ef21-sgdm": Ef21Sgdm,

@@ -29,7 +29,7 @@ def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -
 
 
 def chunked_reply_to(plan: RoundPlan, payloads: Sequence[Payload | None]) -> Iterator[bytes]:
-    """The messages in which that reply travels."""
+    """The reply of `reply_to`, split into messages."""
     return reply_messages(plan.assignment_for([0] * len(payloads)), payloads)
 
 
@@ -47,7 +47,7 @@ def round_to(broadcast: Broadcast, devices: Sequence[int], last_sent: int | None
 
 
 def welcome_to(prepared: Prepared, devices: Sequence[int]) -> Welcome:
-    """What the process of these devices knows of the experiment."""
+    """The Welcome that the process of these devices receives."""
     data = encode_welcome(prepared, devices, encode_dataset(prepared.data.train).digest())
     return decode_welcome(parse_response(data).welcome)
 

@@ -1,6 +1,7 @@
 """A small experiment for many tests, its first plan and the payloads of its devices."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
@@ -11,20 +12,24 @@ from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
 from comlad.aggregation import Context, Rows
+from comlad.attacks import Attack
 from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
 from comlad.engine import (
     Cohort,
+    DeviceGroup,
     Outcome,
     Replies,
     RoundPlan,
     ServerState,
     close_round,
+    device_group,
     device_messages,
     plan_round,
 )
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import Prepared, prepare, read_experiment, secrets_of
+from comlad.method import RoundAggregator
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox
@@ -52,7 +57,7 @@ def fresh_rng(seed: int = 0) -> Generator:
 
 
 class InOrder(Generator):
-    """Permutations are the identity, so that ties are resolved in favour of the first vector."""
+    """Permutations are the identity, so that ties are resolved in favor of the first vector."""
 
     def __init__(self) -> None:
         super().__init__(PCG64(0))
@@ -62,7 +67,7 @@ class InOrder(Generator):
 
 
 def context(f: int, seed: int = 0) -> Context:
-    """The context of an aggregation rule: f and a random generator."""
+    """The context of an aggregator: f and a random generator."""
     return Context(f, fresh_rng(seed))
 
 
@@ -128,6 +133,36 @@ def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
 def uncompressed(*assignments: str, **changes: Any) -> Prepared:
     """The same experiment with dense replies in float64."""
     return small(*assignments, **{"compressor": None, **changes})
+
+
+def with_dense_aggregator(prepared: Prepared) -> Prepared:
+    """The same run with the aggregator stage that collects a dense matrix."""
+    stage, copy = prepared.method.aggregator, replace(prepared)
+    assert type(stage) is not RoundAggregator
+    settings = {each.name: getattr(stage, each.name) for each in fields(RoundAggregator)}
+    vars(copy)["method"] = replace(prepared.method, aggregator=RoundAggregator(**settings))
+    return copy
+
+
+def custom_group(
+    prepared: Prepared,
+    attack: Attack | None = None,
+    devices: Sequence[int] | None = None,
+    *,
+    has_secrets: bool = True,
+    objective: Any = None,
+    **stages: Any,
+) -> DeviceGroup:
+    """The devices of a process (default: all), with a different attack, objective or stages.
+
+    Without an attack all devices are honest. Without the secrets all devices always attack.
+    """
+    if objective is not None:
+        stages["local"] = replace(prepared.method.local, objective=objective)
+    method, secrets = replace(prepared.method, **stages), secrets_of(prepared.experiment)
+    keys = {device: secrets.keys[device] for device in devices or range(method.device_count)}
+    target = prepared.experiment.attack_target
+    return device_group(method, keys, attack, target, secrets if has_secrets else None)
 
 
 def config_error(invalid: Mapping[str, Any]) -> str:
@@ -205,7 +240,9 @@ def close_with(
     state: ServerState,
     payloads: Mapping[int, Payload],
     rejected: int = 0,
-    **options: Any,
+    *,
+    samples: Mapping[int, int] | None = None,
+    measure: bool = False,
 ) -> tuple[ServerState, Outcome]:
     """Close a round with these replies, and reject this number of other devices' replies."""
     replies = replies_to(prepared, plan)
@@ -213,10 +250,11 @@ def close_with(
         replies.accept(device, payload.value_bytes, payload.index_bytes)
     for device in sorted(replies.cohort.missing)[:rejected]:
         replies.cohort.reject(device, "malformed")
-    return close_round(state, replies, prepared.roster().close(replies.cohort), **options)
+    replies.cohort.samples = samples or {}
+    return close_round(state, replies, prepared.roster().close(replies.cohort), measure=measure)
 
 
 def name_of(table: Mapping[str, Any]) -> str:
-    """A configured part as the name of a test case."""
+    """The id of a test case for a configured component."""
     parameters = ",".join(f"{key}={value}" for key, value in table.items() if key != "kind")
     return f"{table['kind']}({parameters})"

@@ -4,7 +4,7 @@ from paper_table import TABLE, measure
 
 @pytest.mark.long  # 3000 rounds
 def test_com_lad_reaches_the_reference_loss() -> None:
-    # The row that uses every part; `python tests/paper_table.py` compares all of them.
+    # The row that uses every stage; `python tests/paper_table.py` compares all of them.
     name = "compressed nnm + trimmed mean, d=3"
     *_, expected = TABLE[name]
 

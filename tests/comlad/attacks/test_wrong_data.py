@@ -6,18 +6,16 @@ import numpy as np
 import pytest
 from attack_samples import GivenGradients, view_of
 from expected_errors import raises
-from samples import dense, first_plan, fresh_rng, small
+from samples import custom_group, dense, first_plan, fresh_rng, initial_state, small
 
 from comlad.attacks import LabelFlip, PartialCorruption, WrongTask
 from comlad.compression import Payload
 from comlad.engine import (
-    DeviceGroup,
     DeviceStates,
     LastAccepted,
     ServerState,
+    byzantine_devices,
     device_messages,
-    initial_state,
-    local_group,
     plan_round,
 )
 from comlad.experiment import Prepared
@@ -71,11 +69,6 @@ def flipped(prepared: Prepared) -> Objective:
     return prepared.experiment.problem.objective(Data({**train, "targets": targets}))
 
 
-def honest_on(group: DeviceGroup, objective: Objective) -> DeviceGroup:
-    """The same group without an attack, on other data."""
-    return replace(group, objective=objective, attack=None)
-
-
 def bits(payloads: Sequence[Payload | None]) -> list[bytes]:
     """The decoded vector of each device."""
     return [dense(payload).tobytes() for payload in payloads if payload is not None]
@@ -119,13 +112,15 @@ def test_the_number_of_classes_stays_if_the_first_does_not_occur() -> None:
 
 def test_a_device_sends_the_coded_gradient_of_the_flipped_labels() -> None:
     prepared = prepared_with()
-    plan = plan_round(prepared, ServerState(2, np.linspace(-1, 1, 6)))
-    group, assignment = local_group(prepared), plan.assignment_for(range(5))
+    plan = plan_round(prepared.method, ServerState(2, np.linspace(-1, 1, 6)))
+    group, assignment = prepared.device_group(), plan.assignment_for(range(5))
 
     payloads, _ = device_messages(group, assignment, {})
 
-    on_flipped, _ = device_messages(honest_on(group, flipped(prepared)), assignment, {})
-    honest, _ = device_messages(honest_on(group, prepared.objective), assignment, {})
+    on_flipped, _ = device_messages(
+        custom_group(prepared, objective=flipped(prepared)), assignment, {}
+    )
+    honest, _ = device_messages(custom_group(prepared), assignment, {})
     expected = bits(honest)
     expected[BYZANTINE] = bits(on_flipped)[BYZANTINE]
     assert bits(payloads) == expected != bits(honest)
@@ -144,13 +139,13 @@ def test_the_estimators_state_is_of_the_flipped_labels(
 ) -> None:
     compressor = {"kind": "random-sparsification", "keep": 4}
     prepared = prepared_with(estimator=estimator, compressor=compressor)
-    groups = local_group(prepared), honest_on(local_group(prepared), flipped(prepared))
+    groups = prepared.device_group(), custom_group(prepared, objective=flipped(prepared))
     states: list[DeviceStates] = [{}, {}]
 
     for round in range(4):
         accepted = dict.fromkeys(range(5), LastAccepted(round)) if round else {}
         server_state = ServerState(round, np.linspace(-1, 1, 6) * round, last_accepted=accepted)
-        assignment = plan_round(prepared, server_state).assignment_for(range(5))
+        assignment = plan_round(prepared.method, server_state).assignment_for(range(5))
         results = [device_messages(g, assignment, s) for g, s in zip(groups, states, strict=True)]
         states = [state for _, state in results]
 
@@ -165,30 +160,31 @@ def test_a_device_uses_the_minibatch_of_an_honest_one() -> None:
     prepared = prepared_with(
         "sampling.batch_size=2", problem={"kind": "least-squares", "samples": 40}
     )
-    group, state = local_group(prepared), initial_state(prepared)
-    plan = plan_round(prepared, replace(state, model=np.ones_like(state.model)))
+    group, state = prepared.device_group(), initial_state(prepared)
+    plan = plan_round(prepared.method, replace(state, model=np.ones_like(state.model)))
     assignment = plan.assignment_for(range(5))
 
     payloads, _ = device_messages(group, assignment, {})
 
     poisoned = LabelFlip().poisoned(prepared.objective)
-    expected, _ = device_messages(honest_on(group, poisoned), assignment, {})
+    expected, _ = device_messages(custom_group(prepared, objective=poisoned), assignment, {})
     assert bits(payloads)[BYZANTINE] == bits(expected)[BYZANTINE]
 
 
 def test_labels_are_flipped_only_in_rounds_in_which_the_device_is_byzantine() -> None:
     prepared = prepared_with("devices.byzantine=1", "devices.redraw=true")
-    group = local_group(prepared)
-    honest = honest_on(group, prepared.objective)
+    group = prepared.device_group()
+    honest = custom_group(prepared)
+    byzantine = [byzantine_devices(prepared.experiment.devices, 1, round) for round in range(4)]
 
     for round in range(4):
-        plan = plan_round(prepared, ServerState(round, np.ones(6)))
+        plan = plan_round(prepared.method, ServerState(round, np.ones(6)))
         assignment = plan.assignment_for(range(5))
         (sent, _), (expected, _) = (device_messages(g, assignment, {}) for g in (group, honest))
         pairs = enumerate(zip(bits(sent), bits(expected), strict=True))
-        assert {device for device, (one, other) in pairs if one != other} == group.byzantine(round)
+        assert {device for device, (one, other) in pairs if one != other} == byzantine[round]
 
-    assert len({group.byzantine(round) for round in range(4)}) > 1
+    assert len({*byzantine}) > 1
 
 
 def test_labels_are_flipped_once_for_all_devices_of_a_process() -> None:
@@ -200,7 +196,7 @@ def test_labels_are_flipped_once_for_all_devices_of_a_process() -> None:
             return super().with_flipped_labels()
 
     prepared = prepared_with("devices.byzantine=[1, 2]")
-    group = replace(local_group(prepared), objective=Counting(np.ones((5, 6))))
+    group = custom_group(prepared, LabelFlip(), objective=Counting(np.ones((5, 6))))
 
     device_messages(group, first_plan(prepared).assignment_for(range(5)), {})
 

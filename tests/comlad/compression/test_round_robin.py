@@ -38,7 +38,7 @@ def test_a_run_changes_different_coordinates_in_each_round() -> None:
 
 
 @pytest.mark.parametrize("kind", ["round-robin", "random-sparsification", "top-k"])
-def test_a_chain_gives_the_same_from_the_kept_coordinates_alone(
+def test_lazy_gradients_do_not_change_the_result_of_a_chain(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = small(

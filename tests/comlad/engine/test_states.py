@@ -9,29 +9,19 @@ from samples import first_plan, small
 
 from comlad.engine import (
     Assignment,
-    DeviceGroup,
     DeviceState,
     DeviceStates,
     LastAccepted,
     ServerState,
     StateHistory,
-    local_group,
     states_after_round,
 )
-from comlad.estimators import StateVectors, fingerprint
-from comlad.experiment import Prepared
+from comlad.estimators import Ef21, Plain, StateVectors, WorkerMomentum, fingerprint
+from comlad.method import StateLayout
 
 DEVICES = (3, 1)
 NO_REPLY = LastAccepted()
-
-
-def group_of(prepared: Prepared) -> DeviceGroup:
-    """A process with the two devices."""
-    group = local_group(prepared)
-    return replace(group, devices=DEVICES, keys=tuple(group.keys[device] for device in DEVICES))
-
-
-STATELESS, STATEFUL = group_of(small()), group_of(small(estimator={"kind": "ef21"}))
+STATELESS, STATEFUL = StateLayout(Plain(), None), StateLayout(Ef21(), None)
 FIRST = first_plan(small()).assignment_for(DEVICES)
 
 
@@ -60,10 +50,10 @@ def reply(
 ) -> None:
     """Add a round: the estimator state of each device after it is the round's number."""
     own = assignment(round, *last_accepted)
-    states, lost = history.states_before(own, STATEFUL)
+    states, lost = history.states_before(own, DEVICES, STATEFUL)
     assert not lost
     after = {device: DeviceState(vector(round), vector(-round)) for device in DEVICES}
-    history.add(own, STATEFUL, states, after, checkpoints)
+    history.add(own, DEVICES, STATEFUL, states, after, checkpoints=checkpoints)
 
 
 def history_of(rounds: int, *checkpoints: int) -> StateHistory:
@@ -78,7 +68,7 @@ def before(
     history: StateHistory, round: int, *last_accepted: LastAccepted
 ) -> tuple[list[float | None], tuple[int, ...]]:
     """The estimator states from which the devices continue, and the slots of lost ones."""
-    states, lost = history.states_before(assignment(round, *last_accepted), STATEFUL)
+    states, lost = history.states_before(assignment(round, *last_accepted), DEVICES, STATEFUL)
     estimators = [states[d].estimator if d in states else {} for d in DEVICES]
     return [float(state["estimate"][0]) if state else None for state in estimators], lost
 
@@ -86,7 +76,7 @@ def before(
 class TestStateHistory:
     def test_is_empty_before_the_first_round(self) -> None:
         assert before(StateHistory(), 0, NO_REPLY, NO_REPLY) == ([None, None], ())
-        assert StateHistory().states_before(assignment(0), STATELESS) == ({}, ())
+        assert StateHistory().states_before(assignment(0), DEVICES, STATELESS) == ({}, ())
 
     def test_continues_from_the_last_accepted_reply_of_each_device(self) -> None:
         replies = accepted(4, vector(4)), accepted(3, vector(3))
@@ -97,7 +87,7 @@ class TestStateHistory:
     def test_keeps_the_attack_state_of_a_rejected_reply(self) -> None:
         last = accepted(3, vector(3))
 
-        states, _ = history_of(5).states_before(assignment(5, last, NO_REPLY), STATEFUL)
+        states, _ = history_of(5).states_before(assignment(5, last, NO_REPLY), DEVICES, STATEFUL)
 
         assert [states[device].attack["estimate"][0] for device in DEVICES] == [-4, -4]
 
@@ -123,22 +113,22 @@ class TestStateHistory:
         assert before(history, 9, *2 * [accepted(8, vector(8))]) == ([8, 8], ())
 
     def test_keeps_a_recovered_state_that_is_empty(self) -> None:
-        """That of a momentum, of which the server has nothing."""
+        """The server has no copy of a worker momentum."""
         history, last = StateHistory(), LastAccepted(5)
-        momentum = group_of(small(estimator={"kind": "momentum"}))
+        momentum = StateLayout(WorkerMomentum(), None)
         history.recover(3, last, {})
 
         for round in range(7, 10):
             own = assignment(round, last, NO_REPLY)
-            states, lost = history.states_before(own, momentum)
+            states, lost = history.states_before(own, DEVICES, momentum)
             assert not lost
-            history.add(own, momentum, states, {3: DeviceState(vector(round), {})})
+            history.add(own, DEVICES, momentum, states, {3: DeviceState(vector(round), {})})
 
     @pytest.mark.parametrize(("checkpoint", "lost"), [(6, (0,)), (7, (0,)), (8, ())])
-    def test_recovers_again_if_the_server_returns_to_a_round_before(
+    def test_recovers_again_if_the_server_returns_to_an_earlier_round(
         self, checkpoint: int, lost: tuple[int, ...]
     ) -> None:
-        """Else the records of the repeated rounds would lack the recovery."""
+        """Otherwise the records of the repeated rounds would lack the recovery."""
         history, last = StateHistory(), accepted(4, vector(4))
         history.recover(DEVICES[0], last, vector(4))
         for round in (7, 8):
@@ -148,11 +138,11 @@ class TestStateHistory:
 
     @pytest.mark.parametrize("checkpoint", [1, 40, 98, 99, 100])
     def test_goes_back_with_a_server_that_restarts_from_a_checkpoint(self, checkpoint: int) -> None:
-        """From the last two rounds also if the device does not yet know of the checkpoint."""
+        """For the last two rounds this works even if the checkpoint was not yet announced."""
         history = history_of(100, 1, 40)
         last = accepted(checkpoint - 1, vector(checkpoint - 1))
 
-        states, lost = history.states_before(assignment(checkpoint, last, last), STATEFUL)
+        states, lost = history.states_before(assignment(checkpoint, last, last), DEVICES, STATEFUL)
 
         assert not lost
         for device in DEVICES:
@@ -213,7 +203,7 @@ class TestStatesAfterRound:
         assert state.simulated is NEW.estimator
         assert after(1, old={}).estimator == {}
 
-    def test_keep_a_simulated_state_that_has_its_own_course(self) -> None:
+    def test_keep_a_simulated_state_that_has_diverged(self) -> None:
         apart = NEW._replace(simulated=vector(5))
 
         assert after(7, last=7, new=apart).simulated is apart.simulated

@@ -1,16 +1,24 @@
-"""Rounds whose vectors are weighted by numbers of samples."""
+"""Rounds in which replies are weighted by sample counts."""
 
 import re
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from rule_samples import RULES, WEIGHTED
-from samples import close_with, dense_payload, first_plan, fresh_rng, sparse_payload
+from samples import (
+    close_with,
+    dense_payload,
+    first_plan,
+    fresh_rng,
+    initial_state,
+    sparse_payload,
+    with_dense_aggregator,
+)
 
-from comlad.engine import Outcome, ServerState, initial_state, plan_round
-from comlad.errors import ConfigError
+from comlad.engine import Outcome, ServerState, plan_round
+from comlad.errors import ErrorCode
 from comlad.experiment import (
     Prepared,
     experiment_warnings,
@@ -18,7 +26,7 @@ from comlad.experiment import (
     read_experiment,
     with_kept_tolerance,
 )
-from comlad.session import Snapshot, simulate
+from comlad.session import Session, simulate
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)
@@ -41,20 +49,21 @@ def close(
     prepared: Prepared,
     values: list[Any],
     samples: tuple[int, ...] = SAMPLES,
-    state: ServerState | None = None,
     rejected: int = 0,
 ) -> tuple[ServerState, Outcome]:
     """Close a round in which each device sends minus its value, unless that is None."""
     sent = {
         i: dense_payload(np.full(SIZE, -1.0 * v)) for i, v in enumerate(values) if v is not None
     }
-    state = state or initial_state(prepared)
-    plan = plan_round(prepared, state, (*sent,) if prepared.experiment.devices.per_round else None)
+    state = initial_state(prepared)
+    plan = plan_round(
+        prepared.method, state, (*sent,) if prepared.experiment.devices.per_round else None
+    )
     return close_with(prepared, plan, state, sent, rejected, samples=dict(enumerate(samples)))
 
 
 @pytest.mark.parametrize("weights", ["equal", "samples"])
-def test_if_all_agree_that_is_the_result(weights: str) -> None:
+def test_identical_vectors_are_their_own_aggregate(weights: str) -> None:
     for rule in WEIGHTED if weights == "samples" else RULES + WEIGHTED:
         prepared = weighted(rule, {"count": 11}, problem=WEIGHTS | {"weights": weights})
 
@@ -79,10 +88,10 @@ def test_skips_a_round_in_which_half_of_the_samples_may_be_byzantine() -> None:
     state, outcome = close(weighted(), [None, 1e9, 1, None, 1])
 
     assert not state.model.any()
-    assert str(outcome.skipped).startswith("20 of the 40 samples of these vectors may be Byzantine")
+    assert re.findall(r"\d+", str(outcome.skipped))[:2] == ["20", "40"]
 
 
-def test_with_drawn_devices_f_is_the_largest_of_them() -> None:
+def test_f_covers_the_largest_participant() -> None:
     prepared = weighted(devices={"tolerate": 1, "per_round": 3})
 
     state, _ = close(prepared, [None, 1e9, 2, 1, None], (40, 20, 15, 10, 5))
@@ -91,27 +100,31 @@ def test_with_drawn_devices_f_is_the_largest_of_them() -> None:
 
 
 @pytest.mark.parametrize("bound", [{"samples": SAMPLES}, {"cap": 0.3, "tolerate": 0.3}, {}])
-def test_an_overstated_number_wins_unless_it_is_bounded(bound: dict[str, Any]) -> None:
+def test_an_overstated_sample_count_wins_unless_it_is_capped(bound: dict[str, Any]) -> None:
     state, _ = close(weighted(devices=bound), [1, 1, 1, 1, 1e9], (*SAMPLES[:4], 10**6))
 
     assert state.model[0] == pytest.approx(1 if bound else 1e9)
 
 
-def test_the_first_number_stays_also_in_a_resumed_run() -> None:
-    prepared = weighted()
-    state = Snapshot.of(close(prepared, [1] * 5)[0], {}, {}).server_state(prepared)
+def test_the_first_claim_counts_even_after_a_resume() -> None:
+    prepared, snapshot = weighted(), None
 
-    state, _ = close(prepared, [1, 1, 1, 1, 1e9], (*SAMPLES[:4], 10**6), state)
+    for samples, values in ((SAMPLES, [1] * 5), ((*SAMPLES[:4], 10**6), [1, 1, 1, 1, 1e9])):
+        session = Session(prepared, snapshot)
+        opened = session.open_round()
+        opened.cohort.samples = dict(enumerate(samples))
+        for device, value in enumerate(values):
+            opened.replies.accept(device, np.full(SIZE, -1.0 * value).tobytes(), b"")
+        session.record(session.close_round(opened))
+        snapshot = session.snapshot()
 
-    assert state.model[0] == pytest.approx(2)
+    assert session.state.model[0] == pytest.approx(2)
 
 
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
     prepared = weighted(rule, compressor={"kind": "random-sparsification", "keep": 4})
-    as_matrix, rng = replace(prepared), fresh_rng()
-    vars(as_matrix).update(sparse_rule=None)
-    assert prepared.sparse_rule is not None
+    as_matrix, rng = with_dense_aggregator(prepared), fresh_rng()
 
     for _ in range(20):
         kept = [np.sort(rng.permutation(6)[:4]) for _ in range(5)]
@@ -136,31 +149,31 @@ def test_the_mean_of_a_central_split_is_the_gradient_of_all_samples(estimator: A
     assert together.model == pytest.approx(alone.model, abs=1e-12)
 
 
-def test_warns_of_an_attack_that_is_tuned_to_the_rule_without_weights() -> None:
+def test_warns_that_a_tuned_attack_ignores_the_weights() -> None:
     experiment = weighted(devices={"byzantine": 1}, attack={"kind": "opt-ipm"}).experiment
 
-    assert "against the rule without weights" in experiment_warnings(experiment)[0]
+    assert "weight" in experiment_warnings(experiment)[0]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "code", "key"),
     [
-        ({"rule": "bulyan"}, "[aggregator] Bulyan() cannot weight by samples"),
-        ({"devices": {"tolerate": 1.0}}, "tolerate = 1.0: must be a whole number from 0 up, or a"),
-        ({"devices": {"tolerate": 1, "samples": SAMPLES}}, "tolerate = 1: device 0 has 50 %"),
-        ({"devices": {"samples": [5, 5]}}, "samples = [5, 5]: must have for each of 5 devices"),
-        ({"devices": {"cap": 0.1}}, "cap = 0.1: must be a share from 1/5 to 1"),
-        ({"devices": {"per_round": 3}}, "tolerate = 0.2: must be a whole number with per_round"),
-        ({"devices": {"cap": 0.3}, "problem": OWN}, "cap = 0.3: must be left out unless"),
-        ({"devices": {"tolerate": 0.1}, "problem": OWN}, "0.1: is less than one of 5 devices"),
+        ({"rule": "bulyan"}, "conflict", "aggregator"),
+        ({"devices": {"tolerate": 1.0}}, "invalid-value", "devices.tolerate"),
+        ({"devices": {"tolerate": 1, "samples": SAMPLES}}, "invalid-value", "devices.tolerate"),
+        ({"devices": {"samples": [5, 5]}}, "invalid-value", "devices.samples"),
+        ({"devices": {"cap": 0.1}}, "invalid-value", "devices.cap"),
+        ({"devices": {"per_round": 3}}, "conflict", "devices.tolerate"),
+        ({"devices": {"cap": 0.3}, "problem": OWN}, "conflict", "devices.cap"),
+        ({"devices": {"tolerate": 0.1}, "problem": OWN}, "invalid-value", "devices.tolerate"),
     ],
 )
-def test_refuses(arguments: dict[str, Any], message: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(message)):
+def test_refuses_invalid_settings(arguments: dict[str, Any], code: ErrorCode, key: str) -> None:
+    with raises(code, key):
         weighted(**arguments)
 
 
-def test_a_share_stays_if_the_attack_is_switched_off() -> None:
+def test_a_fractional_tolerance_stays_if_the_attack_is_switched_off() -> None:
     before, after = ({"devices": {"count": 8, "tolerate": 0.18, "byzantine": n}} for n in (1, 0))
 
     assert with_kept_tolerance(before, after) == after

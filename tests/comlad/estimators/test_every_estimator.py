@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
-from comlad.errors import ConfigError
 from comlad.estimators import (
     ESTIMATORS,
     LAST_MODEL,
@@ -21,32 +21,31 @@ from comlad.estimators import (
     ServerContext,
     StateVectors,
     fingerprint,
-    is_stateful,
 )
+from comlad.method import StateLayout
 
 ESTIMATORS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "plain"},
     {"kind": "ef14"},
+    {"kind": "ef14", "decay": 0.5},
+    {"kind": "ef14", "into": "model"},
     {"kind": "ef21"},
     {"kind": "ef21", "start": "warm"},
     {"kind": "ef21-sgdm"},
-    {"kind": "ef21-sgdm", "momentum": 1.0, "start": "warm"},
+    {"kind": "ef21-sgdm", "eta": 1.0, "start": "warm"},
     {"kind": "byz-dm21"},
     {"kind": "byz-dm21", "start": "warm"},
     {"kind": "byz-vr-dm21"},
-    {"kind": "byz-vr-dm21", "momentum": 0.5, "start": "warm"},
+    {"kind": "byz-vr-dm21", "eta": 0.5, "start": "warm"},
     {"kind": "byz-vr-marina"},
     {"kind": "byz-vr-marina", "probability": 0.5},
     {"kind": "byz-dasha-page"},
-    {"kind": "byz-dasha-page", "probability": 0.5, "momentum": 1.0},
+    {"kind": "byz-dasha-page", "probability": 0.5, "eta": 1.0},
     {"kind": "diana"},
     {"kind": "diana", "rate": 0.5},
     {"kind": "momentum"},
-    {"kind": "momentum", "beta": 0.5},
+    {"kind": "momentum", "momentum": 0.5},
     {"kind": "rosdhb"},
-    {"kind": "diloco"},
-    {"kind": "own-model"},
-    {"kind": "sparse-loco"},
 ]
 SIZE = 4
 
@@ -66,13 +65,12 @@ def local_gradient(
     full_round: bool,
     dtype: type[np.floating[Any]] = np.float64,
 ) -> LocalGradient:
-    """Random read-only vectors, with those that this estimator uses in this round."""
+    """Random read-only vectors, as the estimator would receive them in this round."""
     gradient, at_last_model, model = fresh_rng(round).normal(0, 1, (3, SIZE)).astype(dtype)
     for vector in (gradient, at_last_model, model):
         vector.flags.writeable = False
     both = estimator.uses_last_model and LAST_MODEL in state and not full_round
-    moments = dict.fromkeys(["first_moment", "second_moment"], gradient)
-    return LocalGradient(model, gradient, at_last_model if both else None, full_round, moments)
+    return LocalGradient(model, gradient, at_last_model if both else None, full_round)
 
 
 def run_rounds(
@@ -102,7 +100,7 @@ def run_rounds(
 
 @pytest.mark.parametrize("table", ESTIMATORS_TO_TRY, ids=name_of)
 class TestEveryEstimator:
-    def test_gives_the_same_finite_estimates_again(self, table: dict[str, Any]) -> None:
+    def test_gives_finite_and_repeatable_estimates(self, table: dict[str, Any]) -> None:
         first, again = (
             np.stack([estimate for estimate, _, _ in run_rounds(estimator_of(table))])
             for _ in range(2)
@@ -136,7 +134,7 @@ class TestEveryEstimator:
         sizes = [(len(server), len(device)) for _, device, server in run_rounds(estimator)]
 
         assert tuple(map(max, zip(*sizes, strict=True))) == estimator.state_size
-        assert is_stateful(estimator) == any(estimator.state_size)
+        assert StateLayout(estimator, None).is_stateful == any(estimator.state_size)
 
     def test_recovers_a_device_from_the_server_state(self, table: dict[str, Any]) -> None:
         estimator = estimator_of(table)
@@ -168,10 +166,16 @@ class TestEveryEstimator:
 
 
 @pytest.mark.parametrize("kind", ["momentum", "rosdhb"])
-@pytest.mark.parametrize("beta", [-0.1, 1.0])
-def test_refuses_a_beta_outside_0_to_1(kind: str, beta: float) -> None:
-    with pytest.raises(ConfigError, match=f"beta = {beta}: must be from 0 up and below 1"):
-        ESTIMATORS.read({"kind": kind, "beta": beta})
+@pytest.mark.parametrize("momentum", [-0.1, 1.0])
+def test_refuses_a_momentum_outside_0_to_1(kind: str, momentum: float) -> None:
+    with raises("invalid-value", "momentum"):
+        ESTIMATORS.read({"kind": kind, "momentum": momentum})
+
+
+@pytest.mark.parametrize("decay", [-0.1, 1.1])
+def test_refuses_a_decay_outside_0_to_1(decay: float) -> None:
+    with raises("invalid-value", "decay"):
+        ESTIMATORS.read({"kind": "ef14", "decay": decay})
 
 
 class TestFingerprint:
@@ -203,10 +207,10 @@ def test_plain_sends_the_gradient_itself() -> None:
 
 
 @pytest.mark.parametrize("kind", ["byz-dm21", "byz-vr-dm21", "ef21-sgdm"])
-@pytest.mark.parametrize("momentum", [0.0, -0.1, 1.1])
-def test_refuses_a_momentum_outside_0_to_1(kind: str, momentum: float) -> None:
-    with pytest.raises(ConfigError, match=f"momentum = {momentum}: must be above 0 and at most 1"):
-        ESTIMATORS.read({"kind": kind, "momentum": momentum})
+@pytest.mark.parametrize("eta", [0.0, -0.1, 1.1])
+def test_refuses_an_eta_outside_0_to_1(kind: str, eta: float) -> None:
+    with raises("invalid-value", "eta"):
+        ESTIMATORS.read({"kind": kind, "eta": eta})
 
 
 class TestTheFirstMomentum:
@@ -215,7 +219,7 @@ class TestTheFirstMomentum:
     def errors(self, kind: str, drift: float, rounds: int = 400) -> NDArray[np.float64]:
         """v_i − ∇f_i of many devices, each with f_i(x) = ‖x‖²/2 and noise of variance 1."""
         rng, devices, eta = fresh_rng(), 4000, 0.05
-        estimator = ESTIMATORS.read({"kind": kind, "momentum": eta, "start": "warm"})
+        estimator = ESTIMATORS.read({"kind": kind, "eta": eta, "start": "warm"})
         state: StateVectors = {}
         model = np.zeros(devices)  # a coordinate each
         for round in range(rounds):
@@ -239,7 +243,7 @@ class TestTheFirstMomentum:
 
         assert (errors**2).mean() == pytest.approx(0.05 / 1.95, rel=0.1)
 
-    def test_lags_by_the_drift_of_some_rounds_without(self) -> None:
+    def test_lags_without_variance_reduction(self) -> None:
         errors = self.errors("byz-dm21", drift=1.0)
 
         # On average it is the gradient of 1/η − 1 rounds ago.

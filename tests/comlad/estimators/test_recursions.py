@@ -23,32 +23,33 @@ TOP: dict[str, Any] = {"kind": "top-k", "keep": KEEP}
 RANDOM: dict[str, Any] = {"kind": "random-sparsification", "keep": KEEP}
 UNSCALED: dict[str, Any] = {**RANDOM, "scaled": False}
 WARM = {"start": "warm"}
-VR: dict[str, Any] = {"kind": "byz-vr-dm21", "momentum": 0.2}
+VR: dict[str, Any] = {"kind": "byz-vr-dm21", "eta": 0.2}
 
 METHODS: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [
+    ({"kind": "plain"}, RANDOM, {}),
     ({"kind": "ef14"}, TOP, {}),
+    ({"kind": "ef14", "decay": 0.9}, TOP, {"decay": 0.9}),
     ({"kind": "ef21"}, TOP, {}),
     ({"kind": "ef21", **WARM}, UNSCALED, {"warm": True}),
-    ({"kind": "ef21-sgdm", "momentum": 0.3}, TOP, {"eta": 0.3}),
-    ({"kind": "ef21-sgdm", "momentum": 0.3, **WARM}, TOP, {"eta": 0.3, "warm": True}),
-    ({"kind": "byz-dm21", "momentum": 0.2}, TOP, {"eta": 0.2}),
-    ({"kind": "byz-dm21", "momentum": 0.2, **WARM}, TOP, {"eta": 0.2, "warm": True}),
-    ({"kind": "byz-dm21", "momentum": 0.25}, UNSCALED, {"eta": 0.25}),
+    ({"kind": "ef21-sgdm", "eta": 0.3}, TOP, {"eta": 0.3}),
+    ({"kind": "ef21-sgdm", "eta": 0.3, **WARM}, TOP, {"eta": 0.3, "warm": True}),
+    ({"kind": "byz-dm21", "eta": 0.2}, TOP, {"eta": 0.2}),
+    ({"kind": "byz-dm21", "eta": 0.2, **WARM}, TOP, {"eta": 0.2, "warm": True}),
+    ({"kind": "byz-dm21", "eta": 0.25}, UNSCALED, {"eta": 0.25}),
     (VR, TOP, {"eta": 0.2}),
     ({**VR, **WARM}, TOP, {"eta": 0.2, "warm": True}),
     ({"kind": "byz-vr-marina", "probability": 0.1}, RANDOM, {}),
     ({"kind": "byz-dasha-page", "probability": 0.1}, RANDOM, {"a": 1 / (2 * 4.0 + 1)}),
     ({"kind": "diana"}, RANDOM, {"alpha": 1 / (1 + 4.0)}),
     ({"kind": "momentum"}, RANDOM, {"beta": 0.9}),
-    ({"kind": "momentum", "beta": 0.5, "biased": True}, TOP, {"beta": 0.5}),
+    ({"kind": "momentum", "momentum": 0.5, "biased": True}, TOP, {"beta": 0.5}),
     ({"kind": "rosdhb"}, {**RANDOM, "index": "common"}, {"beta": 0.9}),
 ]
 
 
-def test_has_a_recursion_for_every_stateful_estimator() -> None:
+def test_has_a_recursion_for_every_estimator() -> None:
     kinds = {table["kind"] for table, _, _ in METHODS}
-    elsewhere = {"plain", "diloco", "own-model", "sparse-loco"}  # see test_diloco.py
-    assert kinds == set(RECURSIONS) == set(ESTIMATORS.builtin) - elsewhere
+    assert kinds == set(RECURSIONS) == set(ESTIMATORS.builtin)
 
 
 CASES = [(*method, 1) for method in METHODS]
@@ -113,7 +114,7 @@ def is_full_round(estimator: dict[str, Any], t: int) -> bool:
 
 
 def draws_of_the_plan(t: int) -> Generator:
-    """The server's random draws of a round, after that of the plan's id."""
+    """The server's random draws of a round, after it has drawn the plan's id."""
     rng = run_generator(SEED, Stream.PLAN, t)
     rng.integers(2**32)
     return rng
@@ -154,7 +155,7 @@ def compressed(
 
 def test_cold_worker_momentum_starts_at_zero() -> None:
     local = LocalGradient(np.zeros(1), np.array([8.0]), None, False)
-    estimator = WorkerMomentum(beta=0.75, start="cold")
+    estimator = WorkerMomentum(momentum=0.75, start="cold")
 
     first, state = estimator.update(local, {})
     second, _ = estimator.update(local, state)

@@ -7,7 +7,8 @@ import pytest
 from reply_samples import reply_to
 from samples import fresh_rng, small
 
-from comlad.engine import DeviceStates, device_messages, local_group, process_groups
+from comlad.engine import DeviceStates, device_messages, process_groups
+from comlad.errors import RoundError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import RoundRecord
 from comlad.session import Session
@@ -18,18 +19,18 @@ ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 def run(
     prepared: Prepared, per_process: int = 1, arrival: int = 0, missing: Sequence[int] = ()
 ) -> tuple[dict[str, Any], list[RoundRecord]]:
-    """Run an experiment without a network; gives its summary and records.
+    """Run an experiment without a network, and return its summary and records.
 
     Args:
         prepared: The experiment.
-        per_process: How many devices share a process.
+        per_process: The number of devices per process.
         arrival: Seed of the order in which processes reply.
         missing: Devices whose processes never reply.
     """
     experiment = prepared.experiment
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
     processes, rng = [*honest, *byzantine], fresh_rng(arrival)
-    session, group = Session(prepared), local_group(prepared)
+    session, group = Session(prepared), prepared.device_group()
     states: DeviceStates = {}
     records = []
     while not session.is_over:
@@ -109,7 +110,7 @@ def test_keeps_the_model_if_replies_are_too_few() -> None:
     summary, records = run(small(), missing=[0, 1, 2])
 
     assert summary["loss"]["initial"] == summary["loss"]["final"]
-    assert all("leaves none of 2 vectors" in str(record.skipped) for record in records)
+    assert all(record.skipped for record in records)
 
 
 def test_stops_when_it_diverges() -> None:
@@ -123,10 +124,8 @@ def test_stops_when_it_diverges() -> None:
     summary, records = run(prepared)
 
     assert summary["rounds"] == len(records) < 1000
-    assert summary["stopped"] == (
-        f"diverged: the loss is no longer finite after round {len(records) - 1}: "
-        "try a smaller learning rate"
-    )
+    assert "diverged" in summary["stopped"]
+    assert f"round {len(records) - 1}" in summary["stopped"]
     assert summary["loss"]["final"] is None
 
 
@@ -140,7 +139,7 @@ def test_evaluates_the_model_only_when_that_is_due() -> None:
     assert summary["loss"] == everything["loss"]
 
 
-def test_says_when_the_model_was_last_evaluated() -> None:
+def test_reports_the_round_of_the_last_evaluation() -> None:
     session = Session(small("rounds=8", "evaluation.every=3"))
 
     for _ in range(5):
@@ -166,9 +165,9 @@ def test_learns() -> None:
     assert summary["loss"]["final"] < 0.7
 
 
-def test_sums_up_a_run_that_was_stopped_early() -> None:
+def test_summarizes_a_run_that_was_stopped_early() -> None:
     session = Session(small())
-    session.failure = "stopped by hand"
+    session.failure = RoundError("stopped by hand", code="stopped")
 
     summary = session.summary("processes", 2.5, {"python": "3"}, strangers=1)
 

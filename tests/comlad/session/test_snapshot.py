@@ -7,18 +7,18 @@ from typing import Any
 import numpy as np
 import pytest
 from attack_samples import ATTACKS_TO_TRY, attack_of
+from expected_errors import raises
 from samples import name_of, small, tables
 
 from comlad.attacks import StatefulAttack
 from comlad.engine import DeviceState, LastAccepted, ServerState
-from comlad.errors import ConfigError
 from comlad.experiment import Prepared, fixed_settings, read_experiment
 from comlad.runs import Participation
 from comlad.session import Session, Simulation, Snapshot
 
 ROUNDS = 5
 # A device that misses every second round.
-ATTENDANCE = [
+PARTICIPATION = [
     Participation(frozenset({4}) if round % 2 else frozenset()) for round in range(ROUNDS)
 ]
 
@@ -34,13 +34,13 @@ def through_a_file(snapshot: Snapshot) -> Snapshot:
 
 def run(prepared: Prepared, resume: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """The summary and the records of a run, which is stopped and resumed after every round."""
-    simulation = Simulation(prepared, participation=ATTENDANCE)
+    simulation = Simulation(prepared, participation=PARTICIPATION)
     lines = []
     while not simulation.session.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
         if resume:
             snapshot = through_a_file(simulation.snapshot())
-            simulation = Simulation(prepared, participation=ATTENDANCE, snapshot=snapshot)
+            simulation = Simulation(prepared, participation=PARTICIPATION, snapshot=snapshot)
     return simulation.session.summary("inprocess", 0.0, {}), lines
 
 
@@ -70,7 +70,7 @@ def stateful(estimator: dict[str, Any]) -> dict[str, Any]:
         "compressor": ({"kind": "top-k"} if contractive else random) | {"keep": 4},
         "problem": {"kind": "least-squares", "samples": 44, "dimension": 50},
         "sampling": {"batch_size": 3},
-        "attack": {"kind": "mimic"},  # omniscient, with a state of its own
+        "attack": {"kind": "mimic"},  # omniscient and stateful
     }
 
 
@@ -109,7 +109,7 @@ def test_has_all_parts_of_the_state() -> None:
         estimator_states={4: {"estimate": np.ones(6)}},
         last_accepted={0: LastAccepted(3), 4: LastAccepted(9, 2**32 - 1)},
         aggregate=np.zeros(6),
-        decoder_state={"rows": np.arange(3)},
+        aggregator_state={"rows": np.arange(3)},
         step_state={"momentum": np.full(6, 2.0)},
     )
     devices = {
@@ -117,24 +117,24 @@ def test_has_all_parts_of_the_state() -> None:
         7: DeviceState({}, {"direction": np.ones(2)}),
     }
 
-    snapshot = through_a_file(Snapshot.of(state, {}, devices))
+    snapshot = through_a_file(Snapshot.of(state, {3: 40}, {}, {}, devices))
 
-    found, found_devices = snapshot.server_state(small()), snapshot.device_states()
-    assert found.round == 9
+    found, found_devices = snapshot.server_state(small().method), snapshot.device_states()
+    assert (found.round, snapshot.samples()) == (9, {3: 40})
     assert found.last_accepted == state.last_accepted
     np.testing.assert_equal(
         [
             found.model,
             found.estimator_states,
             found.aggregate,
-            found.decoder_state,
+            found.aggregator_state,
             found.step_state,
         ],
         [
             state.model,
             state.estimator_states,
             state.aggregate,
-            state.decoder_state,
+            state.aggregator_state,
             state.step_state,
         ],
     )
@@ -154,18 +154,11 @@ def test_has_server_and_device_states_of_the_last_recorded_round() -> None:
     np.testing.assert_equal(snapshot.arrays, recorded.arrays)
 
 
-@pytest.mark.parametrize(
-    ("model", "found"),
-    [
-        (None, "model none"),
-        (np.zeros(5), r"model float64 \(5,\)"),
-        (np.zeros(6, np.float32), r"model float32 \(6,\)"),
-    ],
-)
-def test_must_have_the_experiments_model(model: Any, found: str) -> None:
+@pytest.mark.parametrize("model", [None, np.zeros(5), np.zeros(6, np.float32)])
+def test_must_have_the_experiments_model(model: Any) -> None:
     arrays = {} if model is None else {"model": model}
 
-    with pytest.raises(ConfigError, match=rf"{found}: must be float64 \(6,\)"):
+    with raises("mismatch"):
         Session(small(), Snapshot(1, arrays))
 
 
@@ -185,7 +178,7 @@ class TestFixedSettings:
             "devices.missing='late'",  # the default, written out
         ],
     )
-    def test_leaves_out_what_may_change_when_a_run_is_resumed(self, assignment: str) -> None:
+    def test_omits_the_keys_that_may_change_on_resume(self, assignment: str) -> None:
         assert self.settings(assignment) == self.settings()
 
     @pytest.mark.parametrize(
@@ -207,7 +200,7 @@ class TestFixedSettings:
             "estimator.biased=false",
         ],
     )
-    def test_differs_for_another_experiment(self, assignment: str) -> None:
+    def test_differs_for_a_different_experiment(self, assignment: str) -> None:
         assert self.settings(assignment) != self.settings()
 
     def test_has_the_quorum_if_it_decides_which_rounds_are_skipped(self) -> None:

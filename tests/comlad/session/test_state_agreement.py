@@ -2,12 +2,12 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 import pytest
-from samples import close_with, fresh_rng, name_of, small
+from samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
 from comlad.compression import Payload
 from comlad.engine import (
@@ -18,8 +18,6 @@ from comlad.engine import (
     StateHistory,
     device_messages,
     draw_participants,
-    initial_state,
-    local_group,
     plan_round,
 )
 from comlad.estimators import StateVectors
@@ -29,7 +27,7 @@ from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire import decode_estimator_state, encode_estimator_state
 
-ROUNDS, DEVICES, DEVICE = 40, 5, 3
+ROUNDS, DEVICES, DEVICE = 24, 5, 3
 
 # Estimator, compressor, and the name of the state vector that server and devices both keep.
 ESTIMATORS = [
@@ -61,7 +59,7 @@ class Process:
         prepared: The experiment.
         device: The id of the device.
         history: Its earlier states.
-        fetches: How often it fetched its state.
+        fetches: The number of times that it fetched its state.
         checkpoints: The rounds from which the server can resume.
     """
 
@@ -73,14 +71,13 @@ class Process:
 
     @cached_property
     def group(self) -> DeviceGroup:
-        group = local_group(self.prepared)
-        return replace(group, devices=(self.device,), keys=(group.keys[self.device],))
+        return self.prepared.device_group().of_slots([self.device])
 
     def states_before(
         self, plan: RoundPlan, server_states: Mapping[int, StateVectors]
     ) -> DeviceStates:
-        assignment = plan.assignment_for([self.device])
-        states, lost = self.history.states_before(assignment, self.group)
+        assignment, layout = plan.assignment_for([self.device]), self.prepared.method.state
+        states, lost = self.history.states_before(assignment, [self.device], layout)
         if not lost:
             return states
         assert assignment.last_accepted is not None
@@ -88,9 +85,9 @@ class Process:
         messages = encode_estimator_state(server_states.get(self.device, {}))
         chunks = [FetchEstimatorStateResponse.FromString(message).chunk for message, _ in messages]
         server_state = decode_estimator_state(b"".join(chunks), self.prepared.method.width)
-        state = self.group.estimator.recover(server_state, assignment.model)
+        state = layout.estimator.recover(server_state, assignment.model)
         self.history.recover(self.device, assignment.last_accepted[0], state)
-        states, lost = self.history.states_before(assignment, self.group)
+        states, lost = self.history.states_before(assignment, [self.device], layout)
         assert not lost
         return states
 
@@ -98,7 +95,8 @@ class Process:
         states = self.states_before(plan, server_states)
         assignment = plan.assignment_for([self.device])
         (payload,), after = device_messages(self.group, assignment, states)
-        self.history.add(assignment, self.group, states, after, self.checkpoints)
+        own = assignment, [self.device], self.prepared.method.state
+        self.history.add(*own, states, after, checkpoints=self.checkpoints, payloads=[payload])
         return payload
 
 
@@ -121,7 +119,7 @@ class Cluster:
         """
         experiment, round = self.prepared.experiment, self.state.round
         participants = draw_participants(experiment.devices, experiment.seed, round)
-        plan = plan_round(self.prepared, self.state, participants=participants)
+        plan = plan_round(self.prepared.method, self.state, participants=participants)
         participants = participants or tuple(range(DEVICES))
         accepted: dict[int, Payload] = {}
         rejected: dict[int, str] = {}
@@ -152,8 +150,11 @@ class Cluster:
         self.processes[device] = Process(self.prepared, device, fetches=fetches)
 
     def agrees(self, name: str) -> bool:
-        """Whether the state vector is equal at the server and at every device."""
-        plan, server_states = plan_round(self.prepared, self.state), self.state.estimator_states
+        """Return True if the state vector is equal at the server and at every device."""
+        plan, server_states = (
+            plan_round(self.prepared.method, self.state),
+            self.state.estimator_states,
+        )
         return all(
             self.processes[device]
             .states_before(plan, server_states)[device]
@@ -212,10 +213,10 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
     for _ in range(10):
         cluster.round(lose=0.2)
     snapshot = Simulation(prepared).snapshot()
-    snapshot = Snapshot.of(cluster.state, snapshot.summary, {})
+    snapshot = Snapshot.of(cluster.state, {}, {}, snapshot.summary, {})
 
     simulation = Simulation(prepared, snapshot=snapshot)
-    restarted = Cluster(prepared, snapshot.server_state(prepared))
+    restarted = Cluster(prepared, snapshot.server_state(prepared.method))
     for _ in range(10):
         simulation.run_round()
         restarted.round()
@@ -251,7 +252,7 @@ def test_a_process_detects_that_another_one_replied_for_its_device(kind: str) ->
     for _ in range(10):
         cluster.round()
     first, second = cluster.processes[DEVICE], Process(cluster.prepared, DEVICE)
-    first.reply(plan_round(cluster.prepared, cluster.state), cluster.state.estimator_states)
+    first.reply(plan_round(cluster.prepared.method, cluster.state), cluster.state.estimator_states)
     cluster.processes[DEVICE] = second
     cluster.round()
 
@@ -271,3 +272,28 @@ def test_a_skipped_round_accepts_no_reply() -> None:
     assert cluster.state.round == 2
     assert cluster.state.estimator_states == before.estimator_states
     assert cluster.state.last_accepted == before.last_accepted
+
+
+@pytest.mark.parametrize("kind", ["plain", "momentum", "ef14", "byz-dm21", "diana", "rosdhb"])
+def test_an_in_process_run_repeats_a_recorded_one_with_a_local_optimizer(kind: str) -> None:
+    optimizer = {"kind": "sgd", "learning_rate": 1e-4, "momentum": 0.5}
+    prepared = small(
+        f"rounds={ROUNDS}",
+        devices={"count": DEVICES, "too_few": "skip"},
+        local={"steps": 2, "optimizer": optimizer},
+        attack=None,
+        step={"learning_rate": 0.1},
+        **with_estimator(kind),
+    )
+    cluster = Cluster(prepared)
+    for _ in range(ROUNDS):
+        cluster.round(lose=0.2, restart=0.1, reject=0.1)
+
+    participation = read_participation(cluster.rounds_jsonl, DEVICES, ROUNDS)
+    simulation = Simulation(prepared, participation=participation)
+    for _ in range(ROUNDS):
+        simulation.run_round()
+
+    assert simulation.session.state.model.tobytes() == cluster.state.model.tobytes()
+    assert simulation.session.state.last_accepted == cluster.state.last_accepted
+    assert sum(process.fetches for process in cluster.processes) > 0

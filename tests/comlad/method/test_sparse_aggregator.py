@@ -1,4 +1,4 @@
-"""The aggregation of sparse payloads, its memory, and the aggregate that is kept."""
+"""Sparse vectors are aggregated without being expanded."""
 
 import tracemalloc
 from dataclasses import dataclass, replace
@@ -7,13 +7,23 @@ from typing import ClassVar
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from samples import close_with, context, first_plan, fresh_rng, kept_indices, small, sparse_payload
+from samples import (
+    close_with,
+    context,
+    first_plan,
+    fresh_rng,
+    initial_state,
+    kept_indices,
+    small,
+    sparse_payload,
+    with_dense_aggregator,
+)
 
 from comlad.aggregation import Aggregation, Context, SparseAggregator
 from comlad.compression import Payload
-from comlad.engine import _sparse_rule, initial_state
 from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad.experiment import Prepared
+from comlad.method import _sparse
 from comlad.session import simulate
 
 Vector = NDArray[np.float64]
@@ -31,7 +41,7 @@ def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> Prepared:
 
 
 def sparse_payloads(count: int = 20) -> dict[int, Payload]:
-    """Many have coordinates in common."""
+    """Payloads that share many coordinates."""
     return {
         device: sparse_payload(
             Q,
@@ -43,8 +53,8 @@ def sparse_payloads(count: int = 20) -> dict[int, Payload]:
 
 
 @pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
-def test_aggregates_in_blocks_to_the_same_bits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_sparse_rule, "_BLOCK", 1000)
+def test_blocks_do_not_change_the_result(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_sparse, "_BLOCK", 1000)
     prepared, payloads = sparse_run(kind), sparse_payloads()
     plan, before = first_plan(prepared), initial_state(prepared)
 
@@ -62,7 +72,7 @@ def test_aggregates_in_blocks_to_the_same_bits(kind: str, monkeypatch: pytest.Mo
 
 @dataclass(frozen=True)
 class Doubled(Plain):
-    """An estimator of a person's own."""
+    """A custom estimator with a server half."""
 
     state_size: ClassVar[StateSize] = StateSize(server=1)
 
@@ -72,7 +82,7 @@ class Doubled(Plain):
         return 2 * decoded, {"last": decoded.copy()}
 
 
-def test_asks_an_estimator_that_extends_plain() -> None:
+def test_runs_the_server_half_of_a_subclass_of_plain() -> None:
     prepared, payloads = sparse_run("mean"), sparse_payloads()
     doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))
     plan, before = first_plan(prepared), initial_state(prepared)
@@ -85,7 +95,7 @@ def test_asks_an_estimator_that_extends_plain() -> None:
 
 @dataclass(frozen=True)
 class MeanAroundPrevious:
-    """A rule for sparse vectors that uses the previous aggregate."""
+    """An aggregator for sparse vectors that uses the previous aggregate."""
 
     uses_previous = True
 
@@ -115,8 +125,7 @@ def test_passes_the_same_block_of_the_previous_aggregate() -> None:
     rule = Aggregation(MeanAroundPrevious())
     prepared = replace(prepared, experiment=replace(prepared.experiment, aggregator=rule))
     before = replace(initial_state(prepared), aggregate=np.arange(float(Q)))
-    as_matrix = replace(prepared)
-    vars(as_matrix)["sparse_rule"] = None
+    as_matrix = with_dense_aggregator(prepared)
 
     state, _ = close_with(prepared, first_plan(prepared), before, payloads)
 
@@ -132,13 +141,15 @@ def test_passes_the_same_block_of_the_previous_aggregate() -> None:
         ({"kind": "mean", "before": [{"kind": "nnm"}]}, False),
     ],
 )
-def test_keeps_the_aggregate_only_if_a_rule_uses_it(table: dict[str, object], kept: bool) -> None:
+def test_keeps_the_aggregate_only_if_the_aggregator_uses_it(
+    table: dict[str, object], kept: bool
+) -> None:
     *_, (state, _) = simulate(small(aggregator=table))
 
     assert (state.aggregate is not None) == kept
 
 
-def test_takes_less_than_three_models_for_sparse_vectors() -> None:
+def test_needs_less_memory_than_three_models() -> None:
     prepared, payloads = sparse_run(count=5), sparse_payloads(5)
     plan, before = first_plan(prepared), initial_state(prepared)
     tracemalloc.start()

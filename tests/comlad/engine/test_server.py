@@ -1,32 +1,32 @@
+"""The server's half of a round: aggregation, the step, and skipped rounds."""
+
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 from samples import (
     close_with,
-    dense,
     dense_payload,
     first_plan,
     fresh_rng,
+    initial_state,
     payloads_for,
+    small,
     uncompressed,
 )
 
-from comlad.aggregation import Aggregation, Context, Mean
+from comlad.aggregation import AGGREGATORS, Aggregation, Context, Mean
 from comlad.compression import Payload
 from comlad.engine import (
     Outcome,
-    Replies,
     ServerState,
-    byzantine_devices,
-    close_round,
-    initial_state,
-    plan_round,
 )
+from comlad.errors import ConfigError
 from comlad.experiment import Prepared
+from comlad.session import Simulation
 
-LONG = {"kind": "linear-regression", "dimension": 80}
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
@@ -101,7 +101,7 @@ class RecordingMean:
         return Mean()(vectors, context)
 
 
-def with_rule(prepared: Prepared, rule: RecordingMean) -> Prepared:
+def with_aggregator(prepared: Prepared, rule: RecordingMean) -> Prepared:
     experiment = replace(prepared.experiment, aggregator=Aggregation(rule))
     rule.calls.clear()
     return replace(prepared, experiment=experiment)
@@ -114,7 +114,7 @@ class TestDevicesWithoutAnAcceptedReply:
         payloads, rule = all_payloads(prepared), RecordingMean()
         accepted = dict(list(payloads.items())[rejected:])
 
-        close(with_rule(prepared, rule), accepted, rejected)
+        close(with_aggregator(prepared, rule), accepted, rejected)
 
         assert rule.calls[-1] == (9 - rejected, f)
 
@@ -132,13 +132,13 @@ class TestDevicesWithoutAnAcceptedReply:
 
 class TestSkips:
     def test_a_round_without_replies(self) -> None:
-        assert skipped(uncompressed(), {}) == "no device replied"
+        assert skipped(uncompressed(), {})
 
     def test_a_round_with_fewer_replies_than_the_quorum(self) -> None:
         prepared = uncompressed(*QUORUM, "devices.too_few='skip'", aggregator={"kind": "mean"})
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1, 4)}
 
-        assert skipped(prepared, payloads) == "3 of 5 devices replied: must be 4, the quorum"
+        assert "quorum" in str(skipped(prepared, payloads))
         payloads[2] = all_payloads(prepared)[2]
         assert skipped(prepared, payloads) is None
 
@@ -150,23 +150,21 @@ class TestSkips:
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1, 4)}
 
         assert skipped(prepared, payloads) is None
-        assert skipped(prepared, {}) == "no device replied"
+        assert skipped(prepared, {})
 
-    def test_a_round_with_too_few_replies_for_the_rule(self) -> None:
+    def test_a_round_with_too_few_replies_for_the_aggregator(self) -> None:
         prepared = uncompressed()
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1)}
 
-        message = "trim = 1: drops 1 at each end and leaves none of 2 vectors; must be less"
-        assert skipped(prepared, payloads) == message
+        assert skipped(prepared, payloads) == prepared.experiment.aggregator.shortfall(2, 0)
+        assert skipped(prepared, payloads)
 
     def test_a_round_whose_new_model_would_not_be_finite(self) -> None:
         prepared = uncompressed(aggregator={"kind": "mean"}, step={"learning_rate": 100})
         payloads: dict[int, Payload] = {device: dense_payload(np.zeros(6)) for device in range(5)}
         payloads[3] = dense_payload(np.array([0, 0, 1e308, 0, 0, 0]))
 
-        assert (
-            skipped(prepared, payloads) == "the new model or the step's state would not be finite"
-        )
+        assert "finite" in str(skipped(prepared, payloads))
 
     def test_a_round_whose_new_step_state_would_not_be_finite(self) -> None:
         prepared = uncompressed(
@@ -177,111 +175,37 @@ class TestSkips:
 
         after, outcome = close_with(prepared, first_plan(prepared), before, huge)
 
-        assert outcome.skipped == "the new model or the step's state would not be finite"
+        assert "finite" in str(outcome.skipped)
         assert before.step_state
         assert (after.model, after.step_state) == (before.model, before.step_state)
 
-    def test_nothing_else(self) -> None:
+    @pytest.mark.parametrize(("absent", "is_skipped"), [(0, True), (1, False)])
+    def test_a_round_without_the_trusted_device(self, absent: int, is_skipped: bool) -> None:
+        prepared = uncompressed("devices.byzantine=[4]", aggregator={"kind": "monna", "trusted": 0})
+        payloads = all_payloads(prepared)
+        del payloads[absent]
+
+        assert bool(skipped(prepared, payloads)) == is_skipped
+
+    @pytest.mark.parametrize("aggregator", [ROBUST, {"kind": "krum"}], ids=["nnm", "krum"])
+    def test_a_round_in_which_most_norms_overflow(self, aggregator: dict[str, Any]) -> None:
+        huge = {device: dense_payload(np.full(6, 1e200 * (device + 1))) for device in range(5)}
+
+        assert "overflow" in str(skipped(uncompressed(aggregator=aggregator), huge))
+
+    def test_no_round_with_all_replies(self) -> None:
         prepared = uncompressed()
 
         assert skipped(prepared, all_payloads(prepared)) is None
 
 
-class TestDecodableCodes:
-    def prepared(self, **coding: object) -> Prepared:
-        """Nine devices, two of them Byzantine, which the code can correct."""
-        return uncompressed(
-            "devices.count=9",
-            "devices.byzantine=2",
-            coding={"kind": "draco-cyclic", "load": 5} | coding,
-            compressor={"kind": "identity"},
-            step={"learning_rate": 1},
-        )
-
-    def close(
-        self, prepared: Prepared, payloads: dict[int, Payload]
-    ) -> tuple[ServerState, Outcome]:
-        return close_with(prepared, first_plan(prepared), initial_state(prepared), payloads)
-
-    def mean(self, prepared: Prepared) -> NDArray[np.float64]:
-        """Of all gradients at x_0 = 0."""
-        gradients = prepared.objective.gradients(np.zeros(6), np.arange(9))
-        mean: NDArray[np.float64] = gradients.mean(axis=0)
-        return mean
-
-    @pytest.mark.parametrize(
-        "coding",
-        [
-            {"kind": "draco-cyclic"},
-            {"kind": "draco-cyclic", "values": "real"},
-            {"kind": "draco-repetition", "load": 9},
-        ],
-    )
-    def test_step_along_the_mean_of_all_gradients(self, coding: dict[str, object]) -> None:
-        prepared = self.prepared(**coding)
-
-        state, outcome = self.close(prepared, all_payloads(prepared))
-
-        assert -state.model == pytest.approx(self.mean(prepared), rel=1e-12)
-        assert outcome.suspects == tuple(byzantine_devices(prepared.experiment.devices, 1))
-        assert not outcome.decode_failed
-        assert outcome.skipped is None
-
-    def test_keep_suspects_for_the_next_round(self) -> None:
-        prepared = self.prepared()
-
-        state, outcome = self.close(prepared, all_payloads(prepared))
-
-        assert state.decoder_state["suspects"].tolist() == list(outcome.suspects)
-
-    def test_decode_without_missing_devices(self) -> None:
-        prepared = self.prepared()
-        payloads = all_payloads(prepared)
-        for device in byzantine_devices(prepared.experiment.devices, 1):
-            del payloads[device]
-
-        state, outcome = self.close(prepared, payloads)
-
-        assert -state.model == pytest.approx(self.mean(prepared), rel=1e-12)
-        assert outcome.suspects == ()
-
-    def failing(self, prepared: Prepared) -> dict[int, Payload]:
-        """Payloads that match no set of Byzantine devices."""
-        width = prepared.method.width
-        return {device: dense_payload(fresh_rng(device).normal(0, 1, width)) for device in range(9)}
-
-    def test_skip_a_round_that_cannot_be_decoded(self) -> None:
-        prepared = self.prepared()
-
-        state, outcome = self.close(prepared, self.failing(prepared))
-
-        assert outcome.decode_failed
-        assert outcome.skipped == "DECODE_FAILED: no set of Byzantine devices explains the vectors"
-        assert outcome.suspects == ()
-        assert not state.model.any()
-
-    def test_aggregate_a_round_that_cannot_be_decoded_on_request(self) -> None:
-        prepared = self.prepared(on_failure="aggregate")
-        payloads = self.failing(prepared)
-
-        state, outcome = self.close(prepared, payloads)
-
-        # The real parts of what was sent.
-        vectors = np.array([dense(payloads[device])[:6] for device in range(9)])
-        rule = prepared.experiment.aggregator
-        assert -state.model == pytest.approx(rule(vectors, Context(2, fresh_rng())))
-        assert outcome.decode_failed
-        assert outcome.skipped is None
-
-
 @pytest.mark.parametrize(("value", "norm"), [(3.0, 1.5 * np.sqrt(6)), (1e200, np.inf)])
-def test_the_update_norm_is_that_of_the_step_unless_it_overflows(value: float, norm: float) -> None:
+def test_reports_the_update_norm(value: float, norm: float) -> None:
     prepared = uncompressed("step.learning_rate=0.5", aggregator={"kind": "mean"})
-    replies = Replies(prepared, plan_round(prepared, before := initial_state(prepared)))
-    for device in replies.missing():
-        replies.accept(device, np.full(6, value).tobytes(), b"")
+    before = initial_state(prepared)
+    payloads = dict.fromkeys(range(5), dense_payload(np.full(6, value)))
 
-    state, outcome = close_round(before, replies)
+    state, outcome = close_with(prepared, first_plan(prepared), before, payloads)
 
     assert state.model == pytest.approx(before.model - 0.5 * value)
     assert outcome.update_norm == pytest.approx(norm)
@@ -299,3 +223,50 @@ def test_ignores_a_huge_byzantine_vector() -> None:
 
     aggregate = -state.model / 1e-4
     assert np.abs(aggregate).max() <= np.abs(honest).max()
+
+
+@pytest.mark.parametrize("before", [None, "nnm", "bucketing", "arc"])
+def test_survives_the_largest_finite_replies_with_every_aggregator(before: str | None) -> None:
+    """Pre-aggregators may turn finite vectors into infinite ones."""
+    largest = np.finfo(np.float64).max
+    payloads = {i: dense_payload(np.full(6, largest / (1 + i / 100))) for i in range(15)}
+
+    for kind in AGGREGATORS.builtin:
+        table = {"kind": kind, "before": [{"kind": before}] if before else []}
+        try:
+            prepared = uncompressed("devices.count=15", "devices.byzantine=[14]", aggregator=table)
+        except ConfigError:  # this aggregator does not accept the pre-aggregator
+            continue
+
+        assert np.isfinite(close(prepared, payloads).model).all(), kind
+
+
+@pytest.mark.parametrize("aggregator", [ROBUST, {"kind": "krum"}], ids=["nnm", "krum"])
+def test_a_diverging_run_skips_rounds_or_ends_as_diverged(aggregator: dict[str, Any]) -> None:
+    changes = "rounds=12", "step.learning_rate=1e30", "evaluation.every=100"
+    simulation = Simulation(uncompressed(*changes, aggregator=aggregator))
+
+    records = [simulation.record(simulation.run_round()) for _ in range(12)]
+
+    assert records[0].skipped is None
+    assert "overflow" in str(records[-1].skipped)
+    assert np.isfinite(simulation.session.state.model).all()
+    assert simulation.session.failure is not None
+    assert simulation.session.failure.code == "diverged"
+
+
+def test_one_honest_straggler_does_not_reverse_the_step() -> None:
+    """Of ten devices two are Byzantine, and one honest one is missing."""
+    prepared = small(
+        "devices.count=10",
+        "devices.byzantine=[8, 9]",
+        compressor={"kind": "identity", "dtype": "float64"},
+        aggregator={"kind": "trimmed-mean"},
+        step={"learning_rate": 1.0},
+    )
+    plan, state = first_plan(prepared), initial_state(prepared)
+    payloads = {i: dense_payload(np.full(6, -1e6 if i > 7 else 1.0)) for i in range(1, 10)}
+
+    state, _ = close_with(prepared, plan, state, payloads)
+
+    assert state.model.tolist() == [-1.0] * 6

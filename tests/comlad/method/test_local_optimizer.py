@@ -1,27 +1,32 @@
-"""Runs of devices with an optimizer: the recipes against plain loops, attacks and audits."""
+"""Devices with a local optimizer: presets and estimators against plain loops; attacks; audits."""
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pytest
-from comlad.engine._local_steps import OptimizerSteps
-from samples import draws, exchanging
+from expected_errors import raises
+from recursions import RECURSIONS
+from samples import dense, draws, exchanging, small, with_estimator
 
 from comlad.attacks import ATTACKS
+from comlad.audit import Auditor
 from comlad.audit._commitments import state_digest
+from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.method import TRAINED_ROUNDS
+from comlad.method._local_steps import LocalTraining
 from comlad.runs import Participation
 from comlad.session import Simulation
 
-RECIPES = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": "diloco"}
+PRESETS = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": "diloco"}
 Q = 200
 
 
-def recipe(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
-    preset: dict[str, Any] = {"kind": RECIPES[coordinates]}
+def with_preset(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
+    preset: dict[str, Any] = {"kind": PRESETS[coordinates]}
     if coordinates != "all":
         preset["bits_per_parameter"] = 0.7
     return prepare(read_experiment(exchanging(*assignments, preset=preset, **changes)))
@@ -29,7 +34,7 @@ def recipe(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
 
 def attacked(coordinates: str, kind: str, *assignments: str, **changes: Any) -> Prepared:
     attack = "devices.byzantine=[4]", f"attack.kind={kind}"
-    return recipe(coordinates, *attack, *assignments, **changes)
+    return with_preset(coordinates, *attack, *assignments, **changes)
 
 
 def decoded(payload: Any) -> Any:
@@ -56,10 +61,10 @@ def finish(simulation: Simulation) -> dict[str, Any]:
     return simulation.session.summary("", 0, {})
 
 
-@pytest.mark.parametrize("coordinates", RECIPES)
-class TestEveryRecipe:
+@pytest.mark.parametrize("coordinates", PRESETS)
+class TestEveryPreset:
     @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
-    def test_sends_what_a_plain_loop_does(self, coordinates: str, factor: int) -> None:
+    def test_sends_the_messages_of_a_plain_loop(self, coordinates: str, factor: int) -> None:
         settings = f"attack.factor={factor}", "sampling.batch_size=99", "local.optimizer.warmup=8"
         prepared = attacked(
             coordinates, "sign-flip", *settings, rounds=7, coding={"tasks": "fixed"}
@@ -87,8 +92,8 @@ class TestEveryRecipe:
             if assignment.round not in (1, 4):
                 kept = change - message, momentum, steps
 
-    def test_trains_and_resumes_to_the_same_bits(self, coordinates: str) -> None:
-        prepared = recipe(coordinates, "devices.per_round=4", "coding.load=2", rounds=6)
+    def test_trains_and_resumes_to_the_same_model(self, coordinates: str) -> None:
+        prepared = with_preset(coordinates, "devices.per_round=4", "coding.load=2", rounds=6)
         whole = Simulation(prepared)
         for _ in range(3):
             whole.record(whole.run_round())
@@ -111,12 +116,15 @@ class TestEveryRecipe:
 
 
 @pytest.mark.parametrize(
-    ("name", "value"), [("unsent", 1e35), ("first_moment", 1e-9), (TRAINED_ROUNDS, -1e308)]
+    ("name", "value"), [("error", 1e35), ("first_moment", 1e-9), (TRAINED_ROUNDS, -1e308)]
 )
-def test_a_forged_state_excuses_no_reply(name: str, value: float) -> None:
-    simulation = Simulation(recipe("round-robin", "audit.per_round=5"))
+def test_a_forged_state_fails_the_audit(name: str, value: float) -> None:
+    simulation = Simulation(with_preset("round-robin", "audit.per_round=5"))
     simulation.run_round()
-    audit: Any = simulation.run_round().audit
+    simulation.run_round()
+    (auditor,) = simulation.session.hooks
+    assert isinstance(auditor, Auditor)
+    audit: Any = auditor.audit
     case, verdict = audit.verdicts[0]
     forged = {**case.before, name: case.before[name] + value}
     case = replace(case, before=forged, sent=case.sent._replace(before=state_digest(forged)))
@@ -127,7 +135,7 @@ def test_a_forged_state_excuses_no_reply(name: str, value: float) -> None:
 
 def test_a_rate_of_one_averages_the_models() -> None:
     step = {"learning_rate": 1, "momentum": 0}
-    (first, sent), (second, _) = messages(recipe("all", step=step, rounds=2))
+    (first, sent), (second, _) = messages(with_preset("all", step=step, rounds=2))
 
     assert second.model == pytest.approx((first.model - sent).mean(axis=0))
 
@@ -141,14 +149,16 @@ class TestAttacks:
         assert finish(Simulation(prepared))["loss"]["final"] is not None
 
     @pytest.mark.parametrize("kind", ["alie", "lone", "label-flip"])
-    def test_repeat_no_steps(self, coordinates: str, kind: str, monkeypatch: Any) -> None:
-        calls, train = list[object](), OptimizerSteps.train
+    def test_train_each_device_once_per_round(
+        self, coordinates: str, kind: str, monkeypatch: Any
+    ) -> None:
+        calls, train = list[object](), LocalTraining.optimize
 
         def counted(*arguments: Any) -> Any:
             calls.append(arguments)
             return train(*arguments)
 
-        monkeypatch.setattr(OptimizerSteps, "train", counted)
+        monkeypatch.setattr(LocalTraining, "optimize", counted)
         messages(attacked(coordinates, kind))
 
         assert len(calls) == 3 * 5
@@ -164,3 +174,75 @@ class TestAttacks:
             assert not lone[honest.any(axis=0)].any()
         else:
             assert np.count_nonzero(lone) < 0.1 * np.count_nonzero(honest[0])
+
+
+# The parameters of the reference recursions. The compressor keeps 4 of 6 coordinates, so δ = 0.5.
+LETTERS = {"eta": 0.1, "beta": 0.9, "alpha": 1 / 1.5}
+VARIANCE_REDUCED = ["byz-vr-dm21", "byz-vr-marina", "byz-dasha-page"]
+SGD = {"kind": "sgd", "learning_rate": 0.002, "momentum": 0.5}
+ADAMW = {"kind": "adamw", "learning_rate": 0.05}
+
+
+def optimizer_steps(
+    objective: Any, device: int, optimizer: dict[str, Any], x: Any, kept: Any
+) -> Any:
+    """The change of the model in two steps, and the new moments and step count."""
+    (first, second, steps), y, rate = kept, x, optimizer["learning_rate"]
+    for step in (steps + 1, steps + 2):
+        (gradient,) = objective.gradients(y, np.array([device]))
+        if optimizer is SGD:
+            first = 0.5 * first + gradient
+            y = y - rate * first
+        else:
+            first, second = 0.9 * first + 0.1 * gradient, 0.999 * second + 0.001 * gradient**2
+            scale = np.sqrt(second / (1 - 0.999**step)) + 1e-8
+            y = y * (1 - rate * 0.01) - rate * first / (1 - 0.9**step) / scale
+    return x - y, (first, second, steps + 2)
+
+
+@pytest.mark.parametrize(
+    "optimizer", [SGD, pytest.param(ADAMW, marks=pytest.mark.torch)], ids=["sgd", "adamw"]
+)
+@pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin.keys() - VARIANCE_REDUCED))
+def test_every_estimator_follows_its_recursion_despite_lost_replies_and_restarts(
+    kind: str, optimizer: dict[str, Any]
+) -> None:
+    prepared = small(
+        "rounds=8",
+        "compressor.dtype=float64",
+        devices={"count": 3},
+        problem={"kind": "quadratic", "dimension": 6},
+        coding={"tasks": "fixed"},
+        local={"steps": 2, "optimizer": optimizer},
+        aggregator={"kind": "mean"},
+        attack=None,
+        step={"learning_rate": 0.5},
+        **with_estimator(kind),
+    )
+    participation = [Participation()] * 8
+    participation[0] = participation[3] = Participation(missing=frozenset([1]))
+    participation[4] = Participation(missing=frozenset([1]), rejected={2: "malformed"})
+    devices = [RECURSIONS[kind](6, **LETTERS) for _ in range(3)]
+    moments, x, snapshot = [(0.0, 0.0, 0)] * 3, prepared.initial_model(), None
+
+    def compress(mask_key: bytes, vector: Any) -> Any:
+        return dense(prepared.method.compressor.compress(vector, draws(0, mask_key)))
+
+    for lost in participation:
+        simulation = Simulation(prepared, participation=participation, snapshot=snapshot)
+        simulation.record(closed := simulation.run_round())
+        snapshot, estimates = simulation.snapshot(), []
+        masked = partial(compress, closed.opened.plan.common_mask_key)
+        for i in sorted({0, 1, 2} - lost.missing - lost.rejected.keys()):
+            change, moments[i] = optimizer_steps(prepared.objective, i, optimizer, x, moments[i])
+            estimates.append(devices[i].round(change, x, x, False, masked))
+        x = x - 0.5 * np.mean(estimates, axis=0)
+        assert closed.state.model == pytest.approx(x, rel=1e-9)
+
+    assert (x != prepared.initial_model()).all()
+
+
+@pytest.mark.parametrize("kind", VARIANCE_REDUCED)
+def test_variance_reduced_estimators_are_refused(kind: str) -> None:
+    with raises("conflict"):
+        small(local={"optimizer": SGD}, **with_estimator(kind))

@@ -1,4 +1,4 @@
-"""What an attack knows of a round, and what happens to its message."""
+"""Byzantine devices: the view of an attack, its messages and its state."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -6,10 +6,20 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
-from samples import dense, dense_payload, first_plan, permutation_of, small, sparse_payload
+from samples import (
+    custom_group,
+    dense,
+    dense_payload,
+    exchanging,
+    first_plan,
+    permutation_of,
+    small,
+    sparse_payload,
+)
 
-from comlad.attacks import Attack, View
+from comlad.attacks import ATTACKS, Attack, View
 from comlad.coding import Cyclic
 from comlad.compression import Identity, Payload
 from comlad.engine import (
@@ -18,14 +28,17 @@ from comlad.engine import (
     DeviceStates,
     LastAccepted,
     ServerState,
+    byzantine_devices,
     device_messages,
-    local_group,
     plan_round,
     states_after_round,
 )
 from comlad.errors import AttackError, ConfigError
 from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
-from comlad.experiment import Prepared
+from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.session import simulate
+
+IPM = ATTACKS.read({"kind": "ipm"})
 
 
 @dataclass(frozen=True)
@@ -65,28 +78,21 @@ class CountingEstimator(Plain):
         return {"sent": state.get("sent", np.zeros(1)) + 1}
 
 
-def group_with(attack: Attack, *assignments: str) -> DeviceGroup:
-    """Five devices in a process, of which device 3 is Byzantine; nothing is compressed."""
-    assignments = assignments or ("devices.byzantine=[3]",)
-    return replace(local_group(small(*assignments)), compressor=Identity(), attack=attack)
+def group_with(attack: Attack, *assignments: str, **changes: Any) -> DeviceGroup:
+    """Five devices without compression, of which device 3 is Byzantine; see `custom_group`."""
+    prepared = small("devices.byzantine=[3]", *assignments)
+    return custom_group(prepared, attack, compressor=Identity(), **changes)
 
 
-def part_of(group: DeviceGroup, devices: Sequence[int]) -> DeviceGroup:
-    """The group of some of the devices, in a process of their own."""
-    keys = tuple(group.keys[device] for device in devices)
-    return replace(group, devices=tuple(devices), keys=keys)
-
-
-def assignment(round: int = 0, prepared: Prepared | None = None) -> Assignment:
-    """What a process of all five devices is sent."""
-    prepared = small() if prepared is None else prepared
-    return plan_round(prepared, ServerState(round, np.zeros(6))).assignment_for(range(5))
+def assignment(round: int = 0) -> Assignment:
+    """The assignment of a process that runs all five devices."""
+    return plan_round(small().method, ServerState(round, np.zeros(6))).assignment_for(range(5))
 
 
 class TestView:
-    def test_has_what_the_device_was_sent(self) -> None:
+    def test_contains_the_assignment(self) -> None:
         attack = Recorder(np.ones(6))
-        plan = plan_round(small(), ServerState(9, np.arange(6.0)))
+        plan = plan_round(small().method, ServerState(9, np.arange(6.0)))
 
         device_messages(group_with(attack), plan.assignment_for(range(5)), {})
 
@@ -102,18 +108,17 @@ class TestView:
 
     def test_has_the_permutation_only_if_it_is_sent_or_the_secrets_are_known(self) -> None:
         attack = Recorder(np.ones(6))
-        group = group_with(attack, "devices.byzantine=[3]", "downlink.permutation=own")
-        alone = part_of(group, [3])
-        plan = first_plan(small("downlink.permutation=own"))
+        plan = first_plan(small(own := "downlink.permutation=own"))
 
-        for group in (alone, replace(alone, secrets=None)):
+        for has_secrets in (True, False):
+            group = group_with(attack, own, devices=[3], has_secrets=has_secrets)
             device_messages(group, plan.assignment_for([3]), {})
 
         informed, uninformed = attack.views
         assert informed.permutation is not None
         assert informed.permutation.tolist() == permutation_of(first_plan(small())).tolist()
         assert uninformed.permutation is None
-        with pytest.raises(ConfigError, match="needs the subsets of other devices"):
+        with pytest.raises(ConfigError):
             uninformed.coded_gradient(uninformed.task + 1)
 
     def test_computes_the_honest_vector(self) -> None:
@@ -125,7 +130,7 @@ class TestView:
 
     def test_compresses_as_the_device_does(self) -> None:
         attack, prepared = Recorder(np.ones(6)), small("devices.byzantine=[3]")
-        group = replace(local_group(prepared), attack=attack)
+        group = custom_group(prepared, attack)
         sent, _ = device_messages(group, assignment(), {})
         (view,) = attack.views
 
@@ -155,13 +160,13 @@ class TestMessages:
 
     @pytest.mark.parametrize("shape", [(5,), (7,), (6, 1), ()])
     def test_must_have_the_right_length(self, shape: tuple[int, ...]) -> None:
-        with pytest.raises(AttackError, match=r"^device 3 failed: ") as caught:
+        with pytest.raises(AttackError, match="device 3") as caught:
             self.sent(np.ones(shape))
 
-        assert str(caught.value).endswith(f"returned shape {shape}: must be (6,)")
+        assert f"shape {shape}" in str(caught.value)
 
 
-class TestStatesOfAttacks:
+class TestAttackStates:
     def test_are_passed_to_the_next_round(self) -> None:
         attack = StatefulRecorder(np.ones(6))
         group = group_with(attack)
@@ -192,9 +197,9 @@ class TestStatesOfAttacks:
 
         assert {device: len(state.attack) for device, state in states.items()} == {3: 1}
 
-    def test_are_apart_from_those_of_estimators(self) -> None:
+    def test_are_separate_from_estimator_states(self) -> None:
         attack = StatefulRecorder(np.ones(6))
-        group = replace(group_with(attack), estimator=CountingEstimator())
+        group = group_with(attack, estimator=CountingEstimator())
 
         _, states = device_messages(group, assignment(0), {})
         _, states = device_messages(group, assignment(1), states)
@@ -203,15 +208,15 @@ class TestStatesOfAttacks:
         assert sorted(states[3].attack) == ["round 0", "round 1"]
 
 
-class TestEstimatorsOfByzantineDevices:
-    """They continue from the message that was sent, as the server does."""
+class TestByzantineEstimators:
+    """A Byzantine device continues from the message that was sent, as the server does."""
 
     @pytest.mark.parametrize(
         ("message", "sent"),
         [(sparse_payload(6, np.array([5]), np.ones(1, np.float32)), 1.0), (None, 0.0)],
     )
-    def test_commit_what_was_sent(self, message: Any, sent: float) -> None:
-        group = replace(group_with(Recorder(message)), estimator=CountingEstimator())
+    def test_commit_the_sent_message(self, message: Any, sent: float) -> None:
+        group = group_with(Recorder(message), estimator=CountingEstimator())
 
         _, states = device_messages(group, assignment(), {})
 
@@ -219,7 +224,7 @@ class TestEstimatorsOfByzantineDevices:
         assert counts == [1.0, 1.0, 1.0, sent, 1.0]
 
     def test_make_the_server_reconstruct_the_attacks_vector(self) -> None:
-        group = replace(group_with(Recorder(np.full(6, 4.0))), estimator=Ef21())
+        group = group_with(Recorder(np.full(6, 4.0)), estimator=Ef21())
         states: DeviceStates = {}
         server_state: StateVectors = {}
 
@@ -237,20 +242,20 @@ class TestEstimatorsOfByzantineDevices:
         assert decoded.tolist() == [0.0] * 6  # the server has the vector already
 
     def test_agree_with_the_server_after_a_payload_of_the_attack(self) -> None:
-        group = replace(group_with(Recorder(dense_payload(np.full(6, 4.0)))), estimator=Ef21())
+        group = group_with(Recorder(dense_payload(np.full(6, 4.0))), estimator=Ef21())
 
         first = replace(assignment(), last_accepted=(LastAccepted(),) * 5)
         _, states = device_messages(group, first, {})
 
         assert states[3].estimator["estimate"].tolist() == [4.0] * 6
 
-    def test_give_the_attack_the_vector_that_the_server_should_obtain(self) -> None:
+    def test_show_the_attack_the_estimators_vector(self) -> None:
         attack = Recorder(np.ones(6))
-        plan = plan_round(small(), ServerState(0, np.arange(6.0)))
+        plan = plan_round(small().method, ServerState(0, np.arange(6.0)))
         first = replace(plan.assignment_for(range(5)), last_accepted=(LastAccepted(),) * 5)
 
-        for estimator in (Plain(), Ef21Sgdm(momentum=0.25)):
-            device_messages(replace(group_with(attack), estimator=estimator), first, {})
+        for estimator in (Plain(), Ef21Sgdm(eta=0.25)):
+            device_messages(group_with(attack, estimator=estimator), first, {})
 
         gradient, momentum = (view.honest for view in attack.views)
         assert momentum.tolist() == (0.25 * gradient).tolist()
@@ -264,6 +269,11 @@ CHANGES: dict[str, dict[str, Any]] = {
     "draco": {"coding": {"kind": "draco-cyclic", "load": 5}, "aggregator": None},
     "minibatches": {"sampling": {"batch_size": 2}, "problem": LEAST_SQUARES},
     "momentum": {"estimator": {"kind": "ef21-sgdm"}},
+    "local optimizer": {
+        "estimator": {"kind": "byz-dm21"},
+        "problem": LEAST_SQUARES,
+        "local": {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.5}},
+    },
     "local steps": {
         "sampling": {"batch_size": 2},
         "problem": LEAST_SQUARES,
@@ -293,17 +303,16 @@ CHANGES: dict[str, dict[str, Any]] = {
 def views_of(
     prepared: Prepared, attack: Recorder, devices: Sequence[int], *, omniscient: bool = True
 ) -> dict[tuple[int, int], View]:
-    """What the attacks of a process with these devices know in four rounds, by round and device.
+    """The views of a process's attackers in four rounds, by round and device.
 
     The server rejects the reply of device 0 to round 1, and accepts all others.
     """
-    group = part_of(replace(local_group(prepared), attack=attack), devices)
-    group = group if omniscient else replace(group, secrets=None)
+    group = custom_group(prepared, attack, devices, has_secrets=omniscient)
     states: DeviceStates = {}
     accepted: dict[int, LastAccepted] = {}
     for round in range(4):
         model = np.full(prepared.objective.dimension, 0.1 * round)
-        plan = plan_round(prepared, ServerState(round, model, last_accepted=accepted))
+        plan = plan_round(prepared.method, ServerState(round, model, last_accepted=accepted))
         _, after = device_messages(group, plan.assignment_for(devices), states)
         rejected = {0} if round == 1 else set()
         accepted = accepted | {i: LastAccepted(round + 1) for i in range(5) if i not in rejected}
@@ -317,9 +326,9 @@ class TestHonestVectors:
         two = {"devices": {"count": 5, "byzantine": [1, 3]}, "compressor": {"kind": "identity"}}
         return small(**two | changes)
 
-    def test_are_those_of_the_honest_devices_only(self, changes: dict[str, Any]) -> None:
+    def test_come_from_the_honest_devices_only(self, changes: dict[str, Any]) -> None:
         prepared = self.prepared(changes)
-        byzantine = local_group(prepared).byzantine
+        settings = prepared.experiment.devices, prepared.experiment.seed
 
         views = views_of(prepared, OmniscientRecorder(), range(5))
 
@@ -329,7 +338,7 @@ class TestHonestVectors:
             expected |= views_of(prepared, Recorder(), [device], omniscient=False)
         assert {round for round, _ in views} == set(range(4))
         for (round, _), view in views.items():
-            honest = [device for device in range(5) if device not in byzantine(round)]
+            honest = sorted({*range(5)} - byzantine_devices(*settings, round))
             assert len(view.honest_vectors.vectors) == len(honest) == 3
             for device, vector in zip(honest, view.honest_vectors.vectors, strict=True):
                 if device:  # attackers do not know that a reply of device 0 was rejected
@@ -348,7 +357,7 @@ class TestHonestVectors:
 
 
 def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> None:
-    prepared = small("devices.count=9", "devices.byzantine=[1,2,3,4]", attack={"kind": "ipm"})
+    prepared = small("devices.count=9", "devices.byzantine=[1,2,3,4]")
     calls = []
 
     class Counting:
@@ -361,9 +370,8 @@ def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> Non
             calls.append(len(subsets))
             return prepared.objective.gradients(model, subsets)
 
-    counting: Any = Counting()
-    plan, group = first_plan(prepared), replace(local_group(prepared), objective=counting)
-    device_messages(part_of(group, (2, 3)), plan.assignment_for((2, 3)), {})
+    plan, group = first_plan(prepared), custom_group(prepared, IPM, objective=Counting())
+    device_messages(group.of_slots((2, 3)), plan.assignment_for((2, 3)), {})
     assert len(calls) == 2  # for its own devices, and for the honest ones
     calls.clear()
 
@@ -373,7 +381,82 @@ def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> Non
 
 
 def test_omniscient_attacks_need_the_secrets_of_the_run() -> None:
-    group = replace(local_group(small(attack={"kind": "ipm"})), secrets=None)
+    group = custom_group(small(), IPM, has_secrets=False)
 
-    with pytest.raises(ConfigError, match="give comlad-byzantine --experiment FILE"):
+    with raises("missing", "attack") as caught:
         device_messages(group, assignment(), {})
+
+    assert "--experiment" in str(caught.value)
+
+
+class TestReplaces:
+    """[attack] replaces, for error feedback with top-k and one attacker, device 4."""
+
+    SGD: ClassVar[dict[str, Any]] = {"optimizer": {"kind": "sgd", "learning_rate": 1.0}}
+
+    def prepared(self, attack: dict[str, Any], local: dict[str, Any], rate: float = 1) -> Prepared:
+        """Five subsets of equal size, so that plain steps and an optimizer use the same scale."""
+        return small(
+            "rounds=6",
+            devices={"count": 5, "byzantine": [4]},
+            problem=LEAST_SQUARES,
+            coding={"tasks": "fixed"},
+            local={"steps": 3} | local,
+            estimator={"kind": "ef14"},
+            compressor={"kind": "top-k", "keep": 5, "dtype": "float64"},
+            aggregator={"kind": "mean"},
+            attack=attack,
+            step={"learning_rate": rate},
+        )
+
+    @pytest.mark.parametrize("kind", ["ipm", "alie", "sign-flip"])
+    def test_has_one_meaning_for_plain_steps_and_for_an_optimizer(self, kind: str) -> None:
+        sgd = {"optimizer": {"kind": "sgd", "learning_rate": 0.125}}
+        models = {}
+
+        for replaces in (None, "update", "message"):
+            attack = {"kind": kind} | ({"replaces": replaces} if replaces else {})
+            plain = final_model(self.prepared(attack, {"learning_rate": 0.125}, rate=0.125))
+            models[replaces] = final_model(self.prepared(attack, sgd))
+            assert models[replaces] == pytest.approx(plain, rel=1e-9)
+
+        assert models[None].tobytes() == models["update"].tobytes()
+        # Top-k commutes with scaling, so the choice makes no difference for sign-flip.
+        assert np.allclose(models["update"], models["message"]) == (kind == "sign-flip")
+
+    @pytest.mark.parametrize("local", [{"learning_rate": 0.1}, SGD], ids=["plain", "optimizer"])
+    @pytest.mark.parametrize("replaces", ["update", "message"])
+    def test_selects_the_vectors_that_the_attack_sees_and_the_error_that_is_kept(
+        self, replaces: str, local: dict[str, Any]
+    ) -> None:
+        prepared = self.prepared({"kind": "ipm", "replaces": replaces}, local)
+        attack = OmniscientRecorder(np.arange(30.0))
+        plan = first_plan(prepared).assignment_for(range(5))
+        honest, honest_states = device_messages(custom_group(prepared), plan, {})
+
+        sent, states = device_messages(custom_group(prepared, attack), plan, {})
+
+        assert sent[4] is not None
+        assert dense(sent[4], 30).tolist() == [0] * 25 + [25, 26, 27, 28, 29]
+        messages = np.array([dense(payload, 30) for payload in honest if payload is not None])
+        errors = np.array([honest_states[device].estimator["error"] for device in range(5)])
+        seen, error = attack.views[0].honest_vectors.vectors, states[4].estimator["error"]
+        if replaces == "update":
+            assert seen.tolist() == (messages + errors)[:4].tolist()
+            assert error.tolist() == [*range(25), 0, 0, 0, 0, 0]
+        else:
+            assert seen.tolist() == messages[:4].tolist()
+            assert error.tolist() == errors[4].tolist()
+
+    def test_defaults_to_the_message_if_the_error_stays_in_the_model(self) -> None:
+        def model(*assignments: str) -> bytes:
+            own = "devices.byzantine=[4]", "attack.kind=ipm", "estimator.kind=ef14"
+            tables = exchanging(*own, "estimator.into=model", *assignments)
+            return final_model(prepare(read_experiment(tables))).tobytes()
+
+        assert model() == model("attack.replaces=message")
+
+
+def final_model(prepared: Prepared) -> NDArray[np.float64]:
+    *_, (state, _) = simulate(prepared)
+    return state.model

@@ -1,17 +1,16 @@
-"""Local steps: what a device sends after several SGD steps."""
+"""Local steps with plain SGD, as in FedAvg."""
 
 from typing import Any
 
 import numpy as np
 import pytest
-from comlad.engine._local_steps import with_local_steps
 from numpy.typing import NDArray
-from samples import dense, first_plan, payloads_for, small
+from samples import dense, first_plan, initial_state, payloads_for, small
 
 from comlad.datasets import Data, select_subsets
-from comlad.engine import initial_state
 from comlad.experiment import Prepared
 from comlad.method import Local
+from comlad.method._local_steps import LocalTraining
 from comlad.session import simulate
 
 UNEVEN: dict[str, Any] = {
@@ -44,7 +43,7 @@ def fedavg(prepared: Prepared, rounds: int, steps: int, rate: float) -> NDArray[
     return model
 
 
-def test_with_the_mean_are_fedavg() -> None:
+def test_equal_fedavg_with_the_mean() -> None:
     prepared = small("local.steps=4", "rounds=3", **UNEVEN)
     *_, (state, _) = simulate(prepared)
 
@@ -52,7 +51,7 @@ def test_with_the_mean_are_fedavg() -> None:
     assert state.model == pytest.approx(expected, rel=1e-12)
 
 
-def test_have_a_learning_rate_of_their_own() -> None:
+def test_have_their_own_learning_rate() -> None:
     prepared = small("local.steps=4", "local.learning_rate=0.1", **UNEVEN)
 
     sent = [dense(payload) for payload in payloads_for(prepared, first_plan(prepared))]
@@ -75,7 +74,7 @@ def test_draw_a_new_minibatch_for_each_step() -> None:
 
     minibatches = [np.array([[0, 1], [2, 3], [4, 5]]), np.array([[6, 7], [8, 0], [1, 2]])]
     recorded: Any = Recorded()
-    objective: Any = with_local_steps(recorded, Local(3, 0.1))
+    objective = LocalTraining(recorded, Local(3, 0.1))
 
     sums = objective.sampled_gradients(np.zeros(2), np.array([1, 0]), minibatches)
 
@@ -83,19 +82,19 @@ def test_draw_a_new_minibatch_for_each_step() -> None:
     assert seen == [[0, 1], [6, 7], [2, 3], [4, 5], [8, 0], [1, 2]]
 
 
-def test_have_the_same_bits_without_the_other_subsets() -> None:
+def test_do_not_depend_on_the_other_subsets() -> None:
     whole, own = small(**UNEVEN), np.array([1, 4])
     objective: Any = whole.objective
     train = select_subsets(whole.data.train, own, objective.scales)
     part = whole.experiment.problem.objective(Data(train))
 
     model = np.ones(objective.dimension)
-    few, every = (with_local_steps(each, Local(3, 0.1)) for each in (part, objective))
+    few, every = (LocalTraining(each, Local(3, 0.1)) for each in (part, objective))
 
     assert few.gradients(model, own).tobytes() == every.gradients(model, own).tobytes()
 
 
-def test_use_all_of_a_function_without_samples() -> None:
+def test_use_full_gradients_if_the_problem_has_no_samples() -> None:
     changes = UNEVEN | {"problem": {"kind": "quadratic", "dimension": 6}}
     prepared = small("local.steps=3", "local.learning_rate=0.01", **changes)
     plan = first_plan(prepared)
@@ -120,14 +119,14 @@ def test_keep_the_type_of_the_objective() -> None:
             return np.tile(model + np.float32(1), (len(subsets), 1))
 
     single: Any = Single()
-    objective = with_local_steps(single, Local(5, 0.1))
+    objective = LocalTraining(single, Local(5, 0.1))
 
     gradients = objective.gradients(np.zeros(3, np.float32), np.array([0, 1]))
 
     assert objective.dtype == gradients.dtype == np.float32
 
 
-def test_of_one_step_are_the_gradients() -> None:
-    objective = small().objective
+def test_one_step_is_the_gradient() -> None:
+    prepared = small("local.steps=1")
 
-    assert with_local_steps(objective, Local()) is objective
+    assert prepared.method.local.update_objective is prepared.objective

@@ -1,4 +1,4 @@
-"""Runs of random experiments by messages, without connections, are equal to simulated ones."""
+"""A simulation has the same models and byte counts as a run that exchanges wire messages."""
 
 import random
 from collections.abc import Mapping, Sequence
@@ -69,7 +69,7 @@ def random_experiment(rng: random.Random) -> Prepared:
             return prepare(
                 read_experiment(tables(seed=rng.randint(0, 99), rounds=ROUNDS, **changes))
             )
-        except ConfigError:  # parts that do not fit together
+        except ConfigError:  # incompatible components
             continue
 
 
@@ -82,8 +82,10 @@ class Process:
         decoded = decode_welcome(parse_response(welcome).welcome)
         self.devices = devices
         self.group = decoded.group(dict(data), SignFlip() if byzantine else None)
-        copy = ModelCopy(decoded, self.group.objective) if decoded.downlink_bits else None
-        self.decoder = RoundDecoder(decoded, self.group.objective.dtype, copy)
+        copy = (
+            ModelCopy(decoded, self.group.method.local.objective) if decoded.downlink_bits else None
+        )
+        self.decoder = RoundDecoder(decoded, self.group.method.local.objective.dtype, copy)
         self.history = StateHistory()
         self.model_id = copy.id if copy else None
 
@@ -96,9 +98,9 @@ class Process:
         assert isinstance(assignment, Assignment)
         self.model_id = opened.broadcast.model_id
         asked = self.group.of_slots(assignment.slots)
-        before, _ = self.history.states_before(assignment, asked)
+        before, _ = self.history.states_before(assignment, asked.devices, asked.method.state)
         payloads, after = device_messages(asked, assignment, before)
-        self.history.add(assignment, asked, before, after, ())
+        self.history.add(assignment, asked.devices, asked.method.state, before, after)
         replies = [
             None if device in missing else payload
             for device, payload in zip(asked.devices, payloads, strict=True)
@@ -126,7 +128,9 @@ def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
     return table
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(i, marks=pytest.mark.long) for i in range(12, 40))]
+)
 def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
     rng = random.Random(seed)
     prepared = random_experiment(rng)

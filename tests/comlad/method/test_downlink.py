@@ -12,19 +12,19 @@ OWN = "downlink.permutation=own"
 def test_a_model_is_rounded_to_finite_float32_numbers() -> None:
     model = np.array([0.1, 1e-50, -1e300, 3.0, 1 / 3, -0.1])
 
-    plan = plan_round(small("downlink.dtype=float32"), ServerState(0, model))
+    plan = plan_round(small("downlink.dtype=float32").method, ServerState(0, model))
 
     rounded = np.array([0.1, 0, -3.4028235e38, 3, 1 / 3, -0.1], np.float32)
     assert plan.model.tobytes() == rounded.astype(np.float64).tobytes()
 
 
 def test_the_server_steps_from_its_own_unrounded_model() -> None:
-    # So short a step does not change the model.
+    # The step is too small to change the model.
     prepared = small(
         "downlink.dtype=float32", "step.learning_rate=1e-300", "devices.byzantine=0", attack=None
     )
     state = ServerState(0, np.full(6, 0.1))
-    plan = plan_round(prepared, state)
+    plan = plan_round(prepared.method, state)
 
     replies = dict(enumerate(payloads_for(prepared, plan)))
     after, outcome = close_with(prepared, plan, state, replies)
@@ -36,7 +36,7 @@ def test_the_server_steps_from_its_own_unrounded_model() -> None:
 
 class TestOwnSubsets:
     @pytest.mark.parametrize("load", [1, 2, 5])
-    def test_are_those_that_follow_from_the_permutation(self, load: int) -> None:
+    def test_follow_from_the_permutation(self, load: int) -> None:
         full = first_plan(small(f"coding.load={load}"))
         own = first_plan(small(f"coding.load={load}", OWN))
 
@@ -57,7 +57,7 @@ class TestOwnSubsets:
 
         assert np.array(sent).tobytes() == np.array(also).tobytes()
 
-    def test_are_all_that_a_process_is_sent(self) -> None:
+    def test_replace_the_permutation_in_an_assignment(self) -> None:
         plan = first_plan(small(OWN))
 
         assignment = plan.assignment_for([4, 1])

@@ -1,14 +1,15 @@
-"""Long vectors are aggregated without a matrix, to the same model."""
+"""Long vectors are aggregated in blocks of columns, with the same result as a matrix."""
 
 import tracemalloc
 from typing import Any
 
 import numpy as np
 import pytest
-from samples import fresh_rng, small
+from expected_errors import raises
+from samples import first_plan, fresh_rng, initial_state, replies_to, small, with_dense_aggregator
 
 from comlad.aggregation import Aggregation, Context, Rows
-from comlad.engine import Replies, close_round, initial_state, plan_round
+from comlad.engine import close_round, plan_round
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
 from comlad.session import Simulation, simulate
@@ -52,8 +53,10 @@ def test_rows_give_the_aggregate_of_their_matrix(
 
 
 @pytest.mark.parametrize("rule", ["trimmed-mean", "median", "meamed", "phocas", "mean"])
-@pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighbourhoods, or few
-@pytest.mark.parametrize(("n", "f"), [(2, 0), (6, 1), (13, 3), (40, 9)])
+@pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighborhoods, or few
+@pytest.mark.parametrize(
+    ("n", "f"), [(2, 0), (6, 1), (13, 3), pytest.param(40, 9, marks=pytest.mark.long)]
+)
 def test_mixed_rows_give_the_aggregate_of_their_matrix(
     n: int, f: int, spread: float, rule: str
 ) -> None:
@@ -75,23 +78,21 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
         {"compressor": {"kind": "random-sparsification", "keep": 0.3}},
     ],
 )
-def test_a_run_has_the_bits_that_a_matrix_gives(
+def test_a_run_is_bit_identical_to_one_with_a_matrix(
     tables: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run() -> list[Any]:
-        rounds = list(simulate(experiment(1000, **tables)))
-        return [(state.model.tobytes(), outcome) for state, outcome in rounds]
+    def run(prepared: Prepared) -> list[Any]:
+        return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
-    expected = run()
-    monkeypatch.setattr("comlad.engine._replies._LONG", 100)
-    monkeypatch.delattr(Replies, "take_vectors")
+    monkeypatch.setattr("comlad.method._aggregator._LONG", 100)
+    prepared = experiment(1000, **tables)
 
-    assert run() == expected
+    assert run(prepared) == run(with_dense_aggregator(prepared))
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
 @pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "round-robin"])
-def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
+def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
     kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run() -> tuple[list[Any], list[Any]]:
@@ -113,23 +114,23 @@ def test_a_sparse_step_in_recycled_memory_has_the_bits_of_a_whole_one(
         return exact, close
 
     exact, close = run()
-    monkeypatch.setattr("comlad.engine._sparse_rule._WIDTH", 500)
+    monkeypatch.setattr("comlad.method._sparse._WIDTH", 500)
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.delattr("comlad.engine._server.aggregate_sparse")
+    monkeypatch.delattr("comlad.method._sparse.aggregate_into")
 
     assert [*run()] == [exact, pytest.approx(close)]
 
 
-def test_a_round_takes_memory_for_the_new_model_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.aggregation._blocks.available_cores", lambda: 1)
     prepared = experiment(2**21)
     state, values = initial_state(prepared), np.ones(2**21).tobytes()
     tracemalloc.start()
     try:
-        replies = Replies(prepared, plan_round(prepared, state))
-        for device in replies.missing():
+        replies = replies_to(prepared, plan_round(prepared.method, state))
+        for device in range(5):
             replies.accept(device, values, b"")
-        after, _ = close_round(state, replies)
+        after, _ = close_round(state, replies, prepared.roster().close(replies.cohort))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -138,9 +139,11 @@ def test_a_round_takes_memory_for_the_new_model_only(monkeypatch: pytest.MonkeyP
     assert peak < 1.75 * len(values)
 
 
-def test_finds_the_last_value_of_a_long_vector_not_finite() -> None:
+def test_rejects_nan_at_the_end_of_a_long_vector() -> None:
     prepared = experiment(2**20 + 1)
-    replies = Replies(prepared, plan_round(prepared, initial_state(prepared)))
+    replies = replies_to(prepared, first_plan(prepared))
 
-    with pytest.raises(MessageError, match=f"nan as value {2**20}: must be finite"):
+    with raises("not-finite", "values", MessageError) as caught:
         replies.accept(0, np.append(np.zeros(2**20), np.nan).tobytes(), b"")
+
+    assert str(2**20) in str(caught.value)

@@ -4,13 +4,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from comlad.engine._sparse_rule import SparseVector, sparse_squared_distances
 from samples import (
     close_with,
     dense,
     dense_payload,
     first_plan,
     fresh_rng,
+    initial_state,
     payloads_for,
     sparse_payload,
     uncompressed,
@@ -18,27 +18,28 @@ from samples import (
 
 from comlad.aggregation import squared_distances_to
 from comlad.compression import Payload
-from comlad.engine import Outcome, ServerState, initial_state
+from comlad.engine import Outcome, ServerState
 from comlad.experiment import Prepared
+from comlad.method import _sparse
 
 
-def close(prepared: Prepared, payloads: dict[int, Payload], **options: Any) -> Outcome:
+def close(prepared: Prepared, payloads: dict[int, Payload]) -> Outcome:
     state = initial_state(prepared)
-    return close_with(prepared, first_plan(prepared), state, payloads, measured=True, **options)[1]
+    return close_with(prepared, first_plan(prepared), state, payloads, measure=True)[1]
 
 
 def with_vectors(*vectors: list[float]) -> dict[int, Payload]:
     return {device: dense_payload(np.array(vector)) for device, vector in enumerate(vectors)}
 
 
-def test_are_those_from_the_aggregate() -> None:
+def test_are_measured_from_the_aggregate() -> None:
     prepared = uncompressed("devices.count=3", "devices.byzantine=1", aggregator={"kind": "median"})
     vectors = [0.0] * 6, [3.0, 4, 0, 0, 0, 0], [0.0] * 6
 
     assert close(prepared, with_vectors(*vectors)).distances == {0: 0, 1: 5, 2: 0}
 
 
-def test_are_measured_only_if_asked_for() -> None:
+def test_are_measured_only_on_request() -> None:
     prepared = uncompressed(aggregator={"kind": "mean"})
     payloads = dict(enumerate(payloads_for(prepared, first_plan(prepared))))
     state, plan = initial_state(prepared), first_plan(prepared)
@@ -57,14 +58,14 @@ def test_belong_to_the_devices_with_an_accepted_reply() -> None:
     assert close(prepared, payloads).distances == pytest.approx({1: 6**0.5, 4: 6**0.5})
 
 
-def test_are_of_the_estimates_if_devices_send_changes() -> None:
+def test_use_the_estimates_if_devices_send_changes() -> None:
     prepared = uncompressed(
         estimator={"kind": "ef21"}, compressor={"kind": "identity"}, aggregator={"kind": "mean"}
     )
     state = ServerState(1, np.zeros(6), {3: {"estimate": np.full(6, 10.0)}})
     changes: dict[int, Payload] = {device: dense_payload(np.zeros(6)) for device in range(5)}
 
-    _, outcome = close_with(prepared, first_plan(prepared), state, changes, measured=True)
+    _, outcome = close_with(prepared, first_plan(prepared), state, changes, measure=True)
 
     assert max(outcome.distances, key=outcome.distances.__getitem__) == 3
 
@@ -82,7 +83,7 @@ def test_are_absent_if_the_code_is_decoded_or_the_round_skipped(count: int) -> N
 
 
 @pytest.mark.parametrize("width", [100, 40_000])  # computed at once, and in blocks
-def test_are_accurate_for_vectors_near_to_the_aggregate(width: int) -> None:
+def test_are_accurate_for_vectors_near_the_aggregate(width: int) -> None:
     aggregate = fresh_rng().normal(1e6, 1, width)
     step = 2.0**-20  # changes no other digit of numbers around 1e6
     vectors = np.array([aggregate, aggregate, aggregate])
@@ -97,7 +98,7 @@ def test_are_accurate_for_vectors_near_to_the_aggregate(width: int) -> None:
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_of_sparse_vectors_are_those_of_dense_ones(dtype: type[np.floating[Any]]) -> None:
+def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -> None:
     rng, width = fresh_rng(), 1000
     aggregate = rng.normal(size=width) * (rng.random(width) < 0.3)
     payloads = []
@@ -107,8 +108,8 @@ def test_of_sparse_vectors_are_those_of_dense_ones(dtype: type[np.floating[Any]]
     (everywhere,) = np.nonzero(aggregate)
     payloads.append(sparse_payload(width, everywhere, aggregate[everywhere]))
 
-    vectors = [SparseVector(np.asarray(each.indices), each.values) for each in payloads]
-    distances = np.sqrt(sparse_squared_distances(vectors, aggregate))
+    vectors = [_sparse.SparseVector(np.asarray(each.indices), each.values) for each in payloads]
+    distances = _sparse.distances(vectors, aggregate)
 
     expected = [np.linalg.norm(dense(payload, width) - aggregate) for payload in payloads]
     assert distances == pytest.approx(expected, rel=1e-12, abs=1e-7)

@@ -1,3 +1,5 @@
+"""The messages that devices compute in a round."""
+
 from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import Mock
@@ -5,8 +7,18 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from attack_samples import ATTACKS_TO_TRY
+from expected_errors import raises
 from numpy.typing import NDArray
-from samples import dense, first_plan, fresh_rng, name_of, payloads_for, permutation_of, small
+from samples import (
+    custom_group,
+    dense,
+    first_plan,
+    fresh_rng,
+    name_of,
+    payloads_for,
+    permutation_of,
+    small,
+)
 
 from comlad.attacks import SignFlip, View
 from comlad.compression import Draws, Identity, Payload
@@ -16,16 +28,18 @@ from comlad.engine import (
     ServerState,
     byzantine_devices,
     device_messages,
-    local_group,
     plan_round,
 )
-from comlad.errors import AttackError, ConfigError
+from comlad.errors import AttackError
 from comlad.experiment import Prepared
 
 SETTINGS: dict[str, dict[str, Any]] = {
-    "as small as can be": {},
-    "many": {"devices": {"count": 40, "byzantine": 13}, "coding": {"kind": "cyclic", "load": 7}},
-    "all of it by everyone": {"coding": {"kind": "cyclic", "load": 5}},
+    "small": {},
+    "many devices": {
+        "devices": {"count": 40, "byzantine": 13},
+        "coding": {"kind": "cyclic", "load": 7},
+    },
+    "full redundancy": {"coding": {"kind": "cyclic", "load": 5}},
     "redrawn": {"devices": {"count": 9, "byzantine": 4, "redraw": True}},
     "long vectors": {"problem": {"kind": "linear-regression", "dimension": 20_001}},
     "long vectors, uncompressed": {
@@ -60,10 +74,10 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("changes", SETTINGS.values(), ids=SETTINGS)
-def test_have_the_same_bits_alone_and_together(changes: dict[str, Any]) -> None:
+def test_do_not_depend_on_the_other_devices_of_the_process(changes: dict[str, Any]) -> None:
     prepared = small(**changes)
     model = fresh_rng().normal(0, 1, prepared.objective.dimension)
-    plan = plan_round(prepared, ServerState(3, model))
+    plan = plan_round(prepared.method, ServerState(3, model))
 
     together = payloads_for(prepared, plan)
 
@@ -116,7 +130,7 @@ def test_are_flipped_by_the_devices_drawn_for_the_round() -> None:
     flipped = set()
 
     for round in range(8):
-        plan = plan_round(attacked, ServerState(round, np.zeros(6)))
+        plan = plan_round(attacked.method, ServerState(round, np.zeros(6)))
         pairs = zip(payloads_for(attacked, plan), payloads_for(honest, plan), strict=True)
         different = {d for d, (one, two) in enumerate(pairs) if dense(one)[0] != dense(two)[0]}
         assert different == byzantine_devices(attacked.experiment.devices, 1, round)
@@ -127,7 +141,7 @@ def test_are_flipped_by_the_devices_drawn_for_the_round() -> None:
 
 def test_are_compressed_with_random_draws_of_device_and_round() -> None:
     prepared = small("compressor.keep=3", coding={"kind": "cyclic", "load": 5})
-    plans = [plan_round(prepared, ServerState(round, np.zeros(6))) for round in range(8)]
+    plans = [plan_round(prepared.method, ServerState(round, np.zeros(6))) for round in range(8)]
 
     supports = {
         tuple(np.flatnonzero(dense(payload)).tolist())
@@ -135,7 +149,7 @@ def test_are_compressed_with_random_draws_of_device_and_round() -> None:
         for payload in payloads_for(prepared, plan)
     }
 
-    assert len(supports) > 10  # of the 20 that there are
+    assert len(supports) > 10  # out of 20
 
 
 def test_do_not_change_the_plan() -> None:
@@ -149,26 +163,26 @@ def test_do_not_change_the_plan() -> None:
 
 def test_do_not_warn_when_the_model_diverges() -> None:
     prepared = small("devices.byzantine=0", "compressor.dtype=float32")
-    plan = plan_round(prepared, ServerState(0, np.full(6, 1e300)))
+    plan = plan_round(prepared.method, ServerState(0, np.full(6, 1e300)))
 
     assert not all(np.isfinite(dense(payload)).all() for payload in payloads_for(prepared, plan))
 
 
-def test_need_a_network_for_a_program_of_its_own() -> None:
+def test_an_external_attacker_cannot_run_in_process() -> None:
     prepared = small(attack={"command": ["./attacker"]})
 
-    with pytest.raises(ConfigError, match=r"^\[attack\] command: .* use --engine processes$"):
-        local_group(prepared)
+    with raises("conflict"):
+        prepared.device_group()
 
 
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
-def test_have_the_same_bits_alone_and_together_under_every_attack(table: dict[str, Any]) -> None:
+def test_do_not_depend_on_the_process_under_any_attack(table: dict[str, Any]) -> None:
     prepared = small(attack=table, devices={"count": 9, "byzantine": 4, "redraw": True})
     groups = [only(prepared, *devices) for devices in (range(9), (7, 2, 4), (3,))]
     states: list[DeviceStates] = [{}, {}, {}]
 
     for round in range(5):
-        plan = plan_round(prepared, ServerState(round, fresh_rng(round).normal(0, 1, 6)))
+        plan = plan_round(prepared.method, ServerState(round, fresh_rng(round).normal(0, 1, 6)))
         payloads: dict[int, Payload | None] = {}
         for i, group in enumerate(groups):
             sent, states[i] = device_messages(group, plan.assignment_for(group.devices), states[i])
@@ -189,30 +203,32 @@ class Zeros(Identity):
 
 
 @pytest.mark.parametrize("devices", [(0,), (0, 1, 2, 3, 4)])
-def test_are_those_of_a_subclass(devices: tuple[int, ...]) -> None:
+def test_use_the_overridden_methods_of_a_subclass(devices: tuple[int, ...]) -> None:
     prepared = small("devices.byzantine=0", compressor={"kind": "identity"})
     group = only(prepared, *devices)
+    attacked = custom_group(prepared, LateSignFlip(), devices, has_secrets=False)
+    zeroed = custom_group(prepared, None, devices, compressor=Zeros())
     assignment = first_plan(prepared).assignment_for(devices)
     honest, _ = device_messages(group, assignment, {})
 
-    late, _ = device_messages(replace(group, attack=LateSignFlip(), secrets=None), assignment, {})
-    zeros, _ = device_messages(replace(group, compressor=Zeros()), assignment, {})
+    late, _ = device_messages(attacked, assignment, {})
+    zeros, _ = device_messages(zeroed, assignment, {})
 
     assert all(map(same, late, honest))
     assert not any(dense(payload).any() for payload in zeros if payload is not None)
 
 
 @pytest.mark.parametrize("devices", [(0,), (0, 1, 2, 3, 4)])
-def test_may_be_made_of_gradients_that_cannot_be_changed(devices: tuple[int, ...]) -> None:
+def test_accept_read_only_gradients(devices: tuple[int, ...]) -> None:
     prepared = small(
         coding={"kind": "cyclic", "load": 1, "tasks": "fixed"}, compressor={"kind": "identity"}
     )
     gradients = prepared.objective.gradients(first_plan(prepared).model, np.array(devices))
-    gradients.flags.writeable = False  # like those of JAX
+    gradients.flags.writeable = False  # as in JAX
     objective = Mock(
         prepared.objective, gradients=lambda *_: gradients, dtype=gradients.dtype, dimension=6
     )
-    group = replace(only(prepared, *devices), objective=objective, attack=SignFlip(), secrets=None)
+    group = custom_group(prepared, SignFlip(), devices, has_secrets=False, objective=objective)
 
     sent, _ = device_messages(group, first_plan(prepared).assignment_for(devices), {})
 
@@ -221,21 +237,20 @@ def test_may_be_made_of_gradients_that_cannot_be_changed(devices: tuple[int, ...
         assert dense(payload).tolist() == (-2 * gradient).tolist()
 
 
-def test_of_an_attack_must_have_the_numbers_of_their_bytes() -> None:
+def test_reject_an_attack_whose_values_differ_from_its_bytes() -> None:
     def attack(view: View) -> Payload:
         honest = view.compress(view.honest)
         return replace(honest, values=-honest.values)
 
-    group = replace(only(small(), 0), attack=attack, secrets=None)
+    group = custom_group(small(), attack, [0], has_secrets=False)
 
-    with pytest.raises(AttackError, match="a payload with other numbers than its bytes"):
+    with pytest.raises(AttackError, match="view.compress"):
         device_messages(group, first_plan(small()).assignment_for([0]), {})
 
 
 def only(prepared: Prepared, *devices: int) -> DeviceGroup:
     """The process of these devices."""
-    group = local_group(prepared)
-    return replace(group, devices=devices, keys=tuple(group.keys[device] for device in devices))
+    return prepared.device_group().of_slots(devices)
 
 
 def same(one: Payload | None, other: Payload | None) -> bool:

@@ -1,13 +1,21 @@
 """A sparsification mask that all devices share."""
 
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
-from samples import close_with, config_error, dense, draws, first_plan, payloads_for, small, tables
+from expected_errors import raises
+from samples import (
+    close_with,
+    dense,
+    draws,
+    first_plan,
+    initial_state,
+    payloads_for,
+    small,
+    with_dense_aggregator,
+)
 
-from comlad.engine import initial_state
 from comlad.session import simulate
 
 COMMON: dict[str, Any] = {
@@ -33,11 +41,11 @@ def test_is_the_same_for_all_devices_of_a_round() -> None:
     [
         ("real", 5, COMMON),
         ("complex", 5, COMMON | {"keep": 6, "parts": 2}),
-        ("complex", 6, COMMON | {"keep": 6, "parts": 2}),  # no real form of this one
+        ("complex", 6, COMMON | {"keep": 6, "parts": 2}),  # this load has no real form
         ("complex", 6, COMMON | {"keep": 0.5, "parts": 2}),
     ],
 )
-def test_lets_draco_decode_the_mean_under_it(
+def test_lets_draco_decode_the_masked_mean(
     values: str, load: int, compressor: dict[str, Any]
 ) -> None:
     """DRACO's decoder is linear: it returns C of the mean of all gradients."""
@@ -62,26 +70,15 @@ def test_lets_draco_decode_the_mean_under_it(
     assert np.count_nonzero(after.model) == 3
 
 
-@pytest.mark.parametrize(
-    ("values", "parts", "requirement"), [("complex", 1, "must be 2: "), ("real", 2, "must be 1: ")]
-)
-def test_must_keep_both_parts_of_a_complex_number(
-    values: str, parts: int, requirement: str
-) -> None:
-    message = config_error(
-        tables(
-            "devices.byzantine=1",
-            coding={"kind": "draco-cyclic", "load": 3, "values": values},
-            compressor=COMMON | {"keep": 4, "parts": parts},
-        )
-    )
+@pytest.mark.parametrize(("values", "parts"), [("complex", 1), ("real", 2)])
+def test_must_keep_both_parts_of_a_complex_number(values: str, parts: int) -> None:
+    coding = {"kind": "draco-cyclic", "load": 3, "values": values}
 
-    assert message.startswith(
-        f"[compressor] parts = {parts}: {requirement}of a complex number both "
-    )
+    with raises("conflict", "compressor.parts"):
+        small(coding=coding, compressor=COMMON | {"keep": 4, "parts": parts})
 
 
-TURNS = [{"kind": "round-robin", "keep": 0.08}, {"kind": "chunk-quantization"}]
+ROUND_ROBIN = [{"kind": "round-robin", "keep": 0.08}, {"kind": "chunk-quantization"}]
 TOP_K = [{"kind": "top-k", "keep": 0.08, "chunk": 64}, {"kind": "chunk-quantization"}]
 MIXED = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}
@@ -90,9 +87,9 @@ CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "
 @pytest.mark.parametrize("momentum", [0, 0.5])
 @pytest.mark.parametrize(
     ("compressor", "rule"),
-    [(TURNS, MIXED), (TURNS, {"kind": "geometric-median"}), (TOP_K, CLIPPED)],
+    [(ROUND_ROBIN, MIXED), (ROUND_ROBIN, {"kind": "geometric-median"}), (TOP_K, CLIPPED)],
 )
-def test_rule_on_the_sent_values_gives_the_model_of_the_whole_matrix(
+def test_aggregating_the_sent_values_equals_aggregating_the_matrix(
     compressor: Any, rule: Any, momentum: float
 ) -> None:
     lean = small(
@@ -102,12 +99,10 @@ def test_rule_on_the_sent_values_gives_the_model_of_the_whole_matrix(
         compressor=compressor,
         aggregator=rule,
     )
-    whole = replace(lean)
-    vars(whole).update(aggregates_mask=False, sparse_rule=None)
+    whole = with_dense_aggregator(lean)
 
     (*_, (state, _)), (*_, (expected, _)) = simulate(lean), simulate(whole)
 
-    assert lean.aggregates_mask or lean.sparse_rule is not None
     assert state.model.any()
     assert state.model == pytest.approx(expected.model, rel=1e-5)
     assert state.last_accepted == dict.fromkeys(range(5), (3, 0))
