@@ -207,8 +207,9 @@ def _repeat_server(
         session.close_round(opened)
         _compare(auditor.audit, each, "; a file was modified, or this host rounds differently")
         for device, reason in reasons.items():
-            missed = f"audits missed device {device} in round {round}: {reason}"
-            _require(not reason or device in found, missed)
+            if reason and device not in found:
+                missed = f"audits missed device {device} in round {round}: {reason}"
+                raise VerificationError(missed, key=f"device {device}")
             replies, wrong = replies + 1, wrong + bool(reason)
     return replies, wrong
 
