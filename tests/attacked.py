@@ -43,7 +43,10 @@ def attacked(tables: dict[str, Any], directory: Path, *honest: object) -> Iterat
     """A server with these honest devices, after its first round."""
     prepared = prepare(read_experiment(tables))
     options = ("--largest", str(transport_bound(prepared.method)))
-    with serving(tables, directory) as server, devices(server.address, *honest):
+    with (
+        serving(tables, directory, "--log-format", "json") as server,
+        devices(server.address, *honest),
+    ):
         wait_until(lambda: server.rounds_closed() > 0, "the first round")
         yield Attacked(server, options)
 

@@ -1,12 +1,13 @@
 """Servers and devices as processes, for integration tests."""
 
 import json
+import secrets
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,9 @@ from comlad_deploy.processes import device_command, server_command
 from comlad_server.side_process import process_environment
 
 # Timeout of every wait in a test; far longer than any wait takes.
-PATIENCE_S = 60.0
+PATIENCE_S = 20.0
+# A deadline that a test waits out. An honest device meets it even on a heavily loaded machine.
+SAFE_DEADLINE_S = 3.0
 
 DIGITS: dict[str, Any] = {
     "name": "digits",
@@ -40,14 +43,14 @@ SMALL: dict[str, Any] = {
 
 
 def write_experiment_file(directory: Path, tables: dict[str, Any]) -> Path:
-    """Write an experiment file; gives its path."""
+    """Write an experiment file and return its path."""
     path = directory / f"{tables['name']}.toml"
     path.write_text(tomli_w.dumps(tables))
     return path
 
 
 def comlad(*arguments: object) -> list[str]:
-    """The command line of comlad; -P: like the installed program it does not import from here."""
+    """The comlad command. As in the installed program, -P keeps the directory off sys.path."""
     return [sys.executable, "-P", "-m", "comlad_lab.cli", *map(str, arguments)]
 
 
@@ -59,7 +62,7 @@ def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProces
 
 
 def run_summary(experiment: Path, out: Path, *arguments: object) -> dict[str, Any]:
-    """Run an experiment file; gives its summary."""
+    """Run an experiment file and return its summary."""
     done = run_comlad("run", experiment, "--out", out, "--json", *arguments)
     assert done.returncode == 0, done.stderr
     summary: dict[str, Any] = json.loads(done.stdout)
@@ -77,10 +80,15 @@ def summary_in(out: Path) -> dict[str, Any]:
 
 
 def free_address() -> str:
-    """HOST:PORT of a free port, for servers that follow each other."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    """HOST:PORT of a free port, for a server that restarts or starts after its devices.
+
+    The port is below the ephemeral range, so the kernel never assigns it to another program.
+    """
+    while True:
+        port = 10_000 + secrets.randbelow(20_000)
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return f"127.0.0.1:{port}"
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
@@ -96,7 +104,7 @@ class Server:
 
     Args:
         process: Writes its events to server.jsonl, and its log to server.log.
-        directory: Has these files, and the results in `out`.
+        directory: Contains both files, and the results in `out`.
     """
 
     def __init__(self, process: subprocess.Popen[str], directory: Path) -> None:
@@ -106,23 +114,29 @@ class Server:
         self.address: str = self.events()[0]["address"] if self.events() else ""
 
     def finish(self) -> dict[str, Any]:
-        """Wait until the run has finished; gives its summary."""
+        """Wait until the run has finished, and return its summary."""
         status, errors = self.end()
         assert status == 0, errors
         return summary_in(self.out)
 
     def end(self) -> tuple[int, str]:
-        """Wait until the process has exited; gives its status and its stderr."""
+        """Wait until the process has exited, and return its status and stderr."""
         self.process.communicate(timeout=PATIENCE_S)
         return self.process.returncode, self.log()
 
     def says(self, text: str) -> bool:
-        """Whether this text is in the server's stderr."""
+        """Return True if the server's stderr contains this text."""
         return text in self.log()
 
     def log(self) -> str:
         """Its stderr so far."""
         return self._log.read_text()
+
+    def logged(self, event: str, **fields: Any) -> list[dict[str, Any]]:
+        """The log entries of an event with these field values; requires --log-format json."""
+        lines = self.log().splitlines(keepends=True)
+        entries = [json.loads(line) for line in lines if line[0] == "{" and line[-1] == "\n"]
+        return [each for each in entries if each.items() >= {"event": event, **fields}.items()]
 
     def events(self) -> list[dict[str, Any]]:
         """The events on its stdout so far."""
@@ -162,7 +176,7 @@ def devices(
     keys: Path | None = None,
     program: str = "comlad_device",
 ) -> Iterator[list[subprocess.Popen[str]]]:
-    """A device process for each value of --device; None: without the option."""
+    """A device process for each value of --device; None omits the option."""
     command = device_command(program, address, ["--log-level", "info", *map(str, options)])
     commands = [command if i is None else [*command, "--device", str(i)] for i in ids]
     with ExitStack() as stack:

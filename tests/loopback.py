@@ -1,7 +1,7 @@
 """A server and its devices in one thread of this process, connected over loopback.
 
-For tests of what travels over the network and what becomes of it. Signals, memory and
-programs need processes: those are in `cluster`.
+This is the fast way to test the protocol. Tests of signals, memory and command lines need real
+processes, which `cluster` starts.
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any
 
-import pytest
-from cluster import PATIENCE_S, summary_in
+from cluster import PATIENCE_S, summary_in, wait_until
+from expected_errors import raises
 from uvloop import new_event_loop
 
 from comlad.config import PeerIdentity, read_keys
@@ -36,7 +36,7 @@ __all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
 
 
 class LoopbackServer:
-    """A server that trains an experiment with whoever connects.
+    """A server that trains an experiment with the devices that connect.
 
     Args:
         prepared: The experiment.
@@ -44,7 +44,7 @@ class LoopbackServer:
         loop: Runs the server and its devices.
         resume: Whether to continue the run in `out` from its last checkpoint.
         listen: HOST:PORT.
-        keys: Directory of the keys for TLS, of the server and the devices; None: no TLS.
+        keys: Directory of the server's and the devices' TLS keys; None disables TLS.
         checkpoint_every: Rounds between two checkpoints; by default there is one at the end.
         stay_s: As in `ServerOptions`.
     """
@@ -74,7 +74,7 @@ class LoopbackServer:
         self.address = self._addresses.get(timeout=PATIENCE_S)
 
     def finish(self) -> dict[str, Any]:
-        """Wait until the run is over; its summary.
+        """Wait until the run is over, and return its summary.
 
         Raises:
             RoundError: The run failed.
@@ -83,9 +83,9 @@ class LoopbackServer:
         return self.summary()
 
     def stop(self) -> dict[str, Any]:
-        """Stop a run before its last round; its summary."""
+        """Stop a run before its last round, and return its summary."""
         self._loop.call_soon_threadsafe(self._stops[0], "stopped")
-        with pytest.raises(RoundError, match="stopped"):
+        with raises("stopped", error=RoundError):
             self._run.result(PATIENCE_S)
         return self.summary()
 
@@ -101,8 +101,26 @@ class LoopbackServer:
         """Number of events of a kind so far."""
         return sum(each["event"] == event for each in self.events)
 
+    def wait_for_rounds(self, count: int) -> None:
+        """Wait until `count` more rounds have closed."""
+        goal = self.count("round") + count
+        wait_until(lambda: self.count("round") >= goal, f"{count} more rounds")
+
+    def wait_for_reply(self, device: int) -> None:
+        """Wait until a round closes that has accepted a reply of the device."""
+        start = len(self.rounds())
+
+        def has_replied() -> bool:
+            return any(
+                device not in {*each.missing, *each.rejected}
+                and (each.participants is None or device in each.participants)
+                for each in (record.participation for record in self.rounds()[start:])
+            )
+
+        wait_until(has_replied, f"a reply of device {device}")
+
     def connect(self, group: Iterable[int], keys: Path | None = None) -> Future[int]:
-        """Start a device client, with other keys if given; the result is the number of rounds."""
+        """Start a device client, optionally with its own keys; it returns the number of rounds."""
         return self._start(self._client(tuple(group), keys or self._keys).run())
 
     @contextmanager
@@ -156,7 +174,7 @@ def loopback_server(
 
 
 def run_on_loopback(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
-    """Run an experiment with a client for each group of devices; its summary."""
+    """Run an experiment with a client for each group of devices, and return its summary."""
     experiment = prepared.experiment
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
     with _event_loop() as loop:

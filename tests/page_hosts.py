@@ -69,7 +69,7 @@ def follow(hosts: Path, place: str, block: str, port: int) -> Iterator[subproces
 
 
 def complete(process: subprocess.Popen[str]) -> str:
-    """Wait until it has exited; its output."""
+    """Wait until the process has succeeded, and return its output."""
     output, errors = process.communicate(timeout=100)
     assert process.returncode == 0, errors
     return output

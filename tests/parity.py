@@ -1,4 +1,4 @@
-"""A networked run and the in-process run of the same experiment, compared."""
+"""Compare a networked run with the in-process run of the same experiment."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from comlad_server.result_files import Results
 
 __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 
-# Of the results, what depends on the connections or on time.
+# The keys in the results that depend on the connections or on time.
 _NETWORK_KEYS = {
     *("engine", "overhead", "setup", "transport", "tcp", "link"),
     *("seconds", "wall_seconds", "phases", "framing"),
@@ -22,7 +22,7 @@ _NETWORK_KEYS = {
 
 
 def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> dict[str, Any]:
-    """Run an experiment over loopback and in process, assert equal results; the summary."""
+    """Run an experiment over loopback and in process, and return the summary if they agree."""
     networked = run_on_loopback(prepared, directory / "networked", per_process)
     run_simulated(prepared, directory / "simulated", per_process)
     assert_same_run(directory / "networked", directory / "simulated")
@@ -30,7 +30,7 @@ def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> di
 
 
 def run_simulated(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
-    """Run an experiment in this process; its summary."""
+    """Run an experiment in this process, and return its summary."""
     with Results(out, prepared.experiment, overwrite=True) as results:
         return run_inprocess(prepared, results, per_process)
 
@@ -57,7 +57,7 @@ def _comparable_lines(file: Path) -> list[Any]:
     documents = text.splitlines() if file.suffix == ".jsonl" else [text]
     comparable = [_without_network_keys(json.loads(document)) for document in documents]
     for document in comparable:
-        if not document.get("replies"):  # a decoded round has only their seconds
+        if not document.get("replies"):  # a decoded round records only their timing
             document.pop("replies", None)
     return comparable
 

@@ -13,7 +13,7 @@ from comlad_server.operations._tracker import StatusTracker
 
 Event = dict[str, Any]
 
-# What three devices claim: one nothing, one a number of samples, and one metrics as well.
+# Device 0 claims nothing, device 1 a sample count, and device 2 also metrics.
 CLAIMED = {
     "samples": {"1": 10**12, "2": 80},
     "held_out": {"2": 20},

@@ -1,4 +1,4 @@
-"""Files as a run leaves them, without running it."""
+"""Write the result files of a run without running it."""
 
 import json
 from collections.abc import Mapping
@@ -18,7 +18,7 @@ class RunFiles:
     """The directory of a run whose rounds a test writes.
 
     Args:
-        directory: Of the run.
+        directory: The output directory.
         devices: N.
         rounds: T.
     """

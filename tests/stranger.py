@@ -66,7 +66,7 @@ class Stranger:
 
     Args:
         address: HOST:PORT of the server.
-        ids: The devices to join as; None: the test sends Join.
+        ids: The devices to join as; None if the test sends Join itself.
         keys: The directory with the device's keys, for TLS.
     """
 

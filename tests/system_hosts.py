@@ -1,4 +1,4 @@
-"""Hosts with their own name service and clock, made with programs of the system."""
+"""Hosts with their own name service and clock, built from system programs."""
 
 import shutil
 import subprocess
@@ -39,7 +39,7 @@ class Host:
     Args:
         stack: Ends its processes.
         holder: The process that holds the namespace.
-        directory: Is created, for its files of /etc and the logs of its programs.
+        directory: A new directory for the host's /etc files and logs.
     """
 
     def __init__(self, stack: ExitStack, holder: int, directory: Path) -> None:
@@ -52,7 +52,7 @@ class Host:
         self.write("resolv.conf", "nameserver 127.0.0.1")
 
     def write(self, name: str, *lines: str) -> str:
-        """Write a file in place, so that running programs see it; gives its path."""
+        """Write a file in place, so that running programs see it, and return its path."""
         (self._directory / name).write_text("".join(f"{line}\n" for line in lines))
         return str(self._directory / name)
 
@@ -70,7 +70,7 @@ class Host:
         wait_until(lambda: self.log().count(text) >= times, f"{text!r} in {self._directory}")
 
     def set_clock(self, offset: str) -> None:
-        """Shift the date that its programs see, for instance by "-3d"; first before they start."""
+        """Shift the clock, for example by "-3d". The first call must precede `start`."""
         file = Path(self.write("draft", offset)).replace(self._directory / "clock")
         self.environment |= {
             "LD_PRELOAD": str(library("faketime/libfaketimeMT.so.1")),
@@ -83,7 +83,7 @@ class Host:
         }
 
     def start_mdns(self, name: str) -> None:
-        """Be NAME.local, and find other such names."""
+        """Announce the host as NAME.local, and resolve other .local names."""
         library("libnss_mdns4_minimal.so.2")
         self.write("nsswitch.conf", "hosts: files mdns4_minimal")
         file = self.write("avahi.conf", "[server]", f"host-name={name}", "enable-dbus=no")

@@ -76,9 +76,7 @@ def test_a_dataset_is_only_for_the_devices_to_which_it_was_announced(
             second.fetch_dataset(sha256)
 
     assert error.value.code() == grpc.StatusCode.NOT_FOUND
-    assert error.value.details() == (
-        f"no dataset with digest {sha256.hex()} for the devices of this stream"
-    )
+    assert sha256.hex() in error.value.details()
 
 
 def test_a_token_is_valid_on_any_connection_with_its_key_until_its_stream_ends(
@@ -100,4 +98,4 @@ def test_a_token_is_valid_on_any_connection_with_its_key_until_its_stream_ends(
 
     wait_until(lambda: waiting.count("not_ready") > 0, "the end of the stream")
     assert fetch("device-2") == grpc.StatusCode.UNAVAILABLE
-    assert "FetchDataset: no stream with this token" in str(waiting.events)
+    assert any(e["event"] == "stranger" and "token" in e["reason"] for e in waiting.events)

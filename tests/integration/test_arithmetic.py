@@ -1,4 +1,4 @@
-"""Runs in which one device computes other last bits: the table of docs/arithmetic.md."""
+"""Runs in which one device rounds differently: the table of docs/arithmetic.md."""
 
 import json
 import logging
@@ -42,9 +42,11 @@ Run = Callable[[dict[str, Any]], tuple[LoopbackServer, float]]
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run with device 8 without AVX; gives the server, and the distance from the usual model."""
+    """Run with AVX disabled on device 8; returns the server and the model's relative error."""
     if platform.machine() != "x86_64":
-        pytest.skip("NOT TESTED: unlike hosts. Another CPU type is simulated on x86-64 only")
+        pytest.skip(
+            "NOT TESTED: heterogeneous hardware. A different CPU type is simulated on x86-64 only"
+        )
 
     def run(changes: dict[str, Any]) -> tuple[LoopbackServer, float]:
         prepared = prepare(read_experiment(NINE | changes))
@@ -80,7 +82,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     ],
     ids=lambda changes: next(iter(changes.values()))["kind"],
 )
-def test_rules_and_states_are_not_disturbed(run: Run, changes: dict[str, Any]) -> None:
+def test_aggregators_and_states_are_not_disturbed(run: Run, changes: dict[str, Any]) -> None:
     server, distance = run(changes)
 
     assert distance < 1e-6
@@ -108,7 +110,7 @@ def test_codes_decode_every_round(
     assert distance <= most
 
 
-def test_names_an_unlike_device_once(
+def test_names_a_device_with_different_arithmetic_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     usual, other = Welcome.arithmetic, Arithmetic(bytes(32), "MKL\n")
@@ -152,7 +154,7 @@ def test_a_device_that_reconnects_keeps_its_fingerprint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sampling", [{}, {"batch_size": 4}])
-def test_devices_with_a_part_of_the_data_are_alike(tmp_path: Path, sampling: Any) -> None:
+def test_devices_with_a_part_of_the_data_match_the_server(tmp_path: Path, sampling: Any) -> None:
     fixed = {"rounds": 1, "coding": {"kind": "cyclic", "tasks": "fixed"}, "sampling": sampling}
 
     with loopback_server(NINE | fixed, tmp_path) as server, server.devices([0], range(8, 0, -1)):
@@ -163,7 +165,7 @@ def test_devices_with_a_part_of_the_data_are_alike(tmp_path: Path, sampling: Any
 
 
 @pytest.mark.parametrize("kind", ["logistic-regression", "softmax-regression", "ridge-regression"])
-def test_fingerprint_tells_nothing_of_own_data(tmp_path: Path, kind: str) -> None:
+def test_fingerprint_reveals_nothing_about_device_data(tmp_path: Path, kind: str) -> None:
     for device in range(4):
         (tmp_path / f"{device}.csv").write_text(f"a,b,label\n{device},2,0\n3,1,1\n")
     problem = {
@@ -174,11 +176,11 @@ def test_fingerprint_tells_nothing_of_own_data(tmp_path: Path, kind: str) -> Non
     }
     at_server = prepare(read_experiment(SMALL | {"problem": problem}))
     own = with_device_data(at_server, str(tmp_path / "{device}.csv"))
-    probe = ArithmeticProbe(own.experiment.problem, own.objective, own.experiment.coding, 4, None)
+    probe = ArithmeticProbe(own.experiment.problem, own.method.local)
 
     fingerprint = probe.fingerprint(probe.subset_for([2]))
 
-    assert fingerprint == replace(probe, objective=at_server.objective).fingerprint(0) != b""
+    assert fingerprint == replace(probe, local=at_server.method.local).fingerprint(0) != b""
 
 
 def test_repetitions_name_the_rounds_that_only_they_decode(

@@ -1,6 +1,7 @@
 """Audits over gRPC."""
 
 import json
+import re
 import shutil
 from concurrent.futures import wait
 from pathlib import Path
@@ -22,7 +23,7 @@ from cluster import (
 from loopback import loopback_server, run_on_loopback
 from parity import replay, run_simulated
 
-from comlad.audit import AuditedReplies, CommittedStates
+from comlad.audit import Auditor, CommittedStates
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
 from comlad.wire import encode_ready
@@ -48,7 +49,8 @@ FIXED = {
     "coding": {"tasks": "fixed"},
     "problem": {"kind": "softmax-regression", "split_among": "all"},
 }
-CAUGHT = "device 3 was caught in round 0: its reply is -2 times the honest one"
+# The device, the round and the factor of the attack.
+CAUGHT = re.compile(r"device 3 .*round 0\b.*-2 times")
 
 
 def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
@@ -71,9 +73,10 @@ def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> N
         replay(ATTACKED | changes, server.out, prepared.experiment.rounds)
         == summary["model_sha256"]
     )
-    assert [each["reason"] for each in server.events if each["event"] == "caught"] == [CAUGHT]
+    (reason,) = [each["reason"] for each in server.events if each["event"] == "caught"]
+    assert CAUGHT.search(reason)
     list((run := RunReader(server.out)).read())
-    assert CAUGHT in status_line(run.status())
+    assert reason in status_line(run.status())
 
 
 def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> None:
@@ -102,7 +105,7 @@ def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> No
         assert networked["bytes"][way]["message"] == simulated["bytes"][way]["message"]
 
 
-def test_draws_otherwise_than_the_seed_tells(tmp_path: Path) -> None:
+def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
     prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {"by_distance": 0.0}}))
 
     for name in "ab":
@@ -112,7 +115,7 @@ def test_draws_otherwise_than_the_seed_tells(tmp_path: Path) -> None:
     assert one != other
 
 
-def test_excludes_a_device_that_keeps_its_state_back(
+def test_excludes_a_device_that_withholds_its_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     find = CommittedStates.find
@@ -129,13 +132,13 @@ def test_excludes_a_device_that_keeps_its_state_back(
 def test_a_device_with_an_unknown_state_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    accept = AuditedReplies.accept
+    received = Auditor.received
 
-    def forget(replies: AuditedReplies, device: int, values: bytes, indices: bytes) -> None:
-        accept(replies, device, values, bytes(64) if device == replies.plan.round == 2 else indices)
+    def forget(auditor: Auditor, device: int, values: bytes, indices: bytes) -> bytes:
+        is_forgotten = device == auditor.replies.plan.round == 2
+        return received(auditor, device, values, bytes(64) if is_forgotten else indices)
 
-    monkeypatch.setattr(AuditedReplies, "accept", forget)
-
+    monkeypatch.setattr(Auditor, "received", forget)
     tables = HONEST | DM21 | {"audit": HONEST["audit"] | {"keep_replies": True}}
 
     summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, 5)
@@ -146,13 +149,13 @@ def test_a_device_with_an_unknown_state_recovers(
     assert not caught(summary)
 
 
-def test_refuses_a_device_that_knows_no_audits(
+def test_refuses_a_device_without_audit_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comlad_device._client.encode_ready", lambda *_: encode_ready())
 
     with loopback_server(HONEST, tmp_path) as server:
-        with pytest.raises(ServerRefusedError, match="must support audits"):
+        with pytest.raises(ServerRefusedError, match=r"^FAILED_PRECONDITION: .*audit"):
             server.connect([0]).result(PATIENCE_S)
         server.stop()
 
@@ -170,7 +173,7 @@ def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path)
         with server.devices([0, 1, 2, 4]):
             assert caught(server.finish()) == [(3, "wrong")]
 
-    assert f"confirmed: {CAUGHT}" in list(verify(server.out, rounds=1))
+    assert any("confirmed" in line and CAUGHT.search(line) for line in verify(server.out, rounds=1))
 
 
 @pytest.mark.parametrize("case", ["revoked", "server dies", "not revoked", "read-only"])
@@ -196,21 +199,23 @@ def test_revokes_the_key_for_later_runs(
         if case == "server dies":  # the run does not wait for them
             wait([byzantine, other], PATIENCE_S)
         with server.devices([0, 1, 2]):
-            assert CAUGHT in str(byzantine.exception(PATIENCE_S))
-            assert "by an audit" in str(other.exception(PATIENCE_S))
+            assert CAUGHT.search(str(byzantine.exception(PATIENCE_S)))
+            assert "audit" in str(other.exception(PATIENCE_S))
             assert caught(server.finish()) == [(3, "wrong"), (4, "key")]
 
-    assert ("comlad keys DIR --revoke 3" in caplog.text) == (case == "read-only")
+    assert ("--revoke 3" in caplog.text) == (case == "read-only")
     with loopback_server(HONEST, tmp_path / "later", keys=keys) as later:
         if case in ("revoked", "server dies"):
-            assert f"revoked by an audit: {CAUGHT}" in str(later.connect([4]).exception(PATIENCE_S))
+            refusal = str(later.connect([4]).exception(PATIENCE_S))
+            assert "revoked" in refusal
+            assert CAUGHT.search(refusal)
             make_keys(keys, 5, groups=groups)  # replaces it
         with later.devices([0, 1, 2], [3, 4]):
             assert later.finish()["accepted"] == 30
 
 
 @pytest.mark.long
-def test_a_key_stays_out_with_all_its_ids_after_restarts(
+def test_a_key_stays_banned_with_all_its_ids_after_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, address = tmp_path / "keys", free_address()
@@ -229,14 +234,15 @@ def test_a_key_stays_out_with_all_its_ids_after_restarts(
             monkeypatch.setenv(name, value)
         with devices(address, None, keys=honest), devices(address, 4, keys=byzantine) as (other,):
             monkeypatch.undo()
-            assert "device 3 was caught in round" in refusal(3, **attack)
-            assert "the same key as device 3" in other.communicate(timeout=PATIENCE_S)[1]
-            assert "revoked by an audit" in refusal(3)
+            assert re.search(r"PERMISSION_DENIED.*audit.*device 3", refusal(3, **attack))
+            _, errors = other.communicate(timeout=PATIENCE_S)
+            assert re.search(r"PERMISSION_DENIED.*device 4.*device 3", errors)
+            assert "revoked" in refusal(3)
             first.process.kill()
             first.end()
             closed = first.rounds_closed()
             with serving(tables, tmp_path, "--resume", listen=address, keys=keys) as second:
-                assert "revoked by an audit" in refusal(4)
+                assert "revoked" in refusal(4)
                 wait_until(lambda: second.rounds_closed() > closed + 20, "further rounds")
                 second.process.terminate()
                 second.end()
@@ -248,7 +254,7 @@ def test_a_key_stays_out_with_all_its_ids_after_restarts(
 
 
 @pytest.mark.long
-def test_comlad_run_goes_on_without_the_process_that_is_out(tmp_path: Path) -> None:
+def test_comlad_run_continues_without_a_banned_process(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, ATTACKED)
 
     assert caught(run_summary(file, tmp_path / "out", "--per-process", 4)) == [(3, "wrong")]

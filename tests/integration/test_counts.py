@@ -35,6 +35,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.long
 def test_a_resumed_run_has_the_same_counts_everywhere(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -38,7 +38,7 @@ def last_missing(server: LoopbackServer) -> Collection[int] | None:
 
 
 def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> None:
-    experiment = tables(quorum=5, deadline_s=0.3)
+    experiment = tables(quorum=5, deadline_s=0.3, repeats=1000)
 
     with (
         loopback_server(experiment, tmp_path) as server,

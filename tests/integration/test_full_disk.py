@@ -30,7 +30,7 @@ EXPERIMENT: dict[str, Any] = {
 
 @contextmanager
 def file_size_limit(size: int) -> Iterator[None]:
-    """Let this process, and those that it starts, write at most so many bytes to a file."""
+    """Let this process, and those that it starts, write at most `size` bytes to a file."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     with pytest.MonkeyPatch.context() as patch:
         # Python would leave incomplete .pyc files, which cannot be imported.
@@ -67,7 +67,7 @@ def test_a_server_continues_without_checkpoints(tmp_path: Path) -> None:
     assert len(read_rounds(server.out)) == 8
 
 
-@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+@pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 def test_a_run_that_could_not_write_a_round_can_be_resumed(
     tmp_path: Path, engine: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -82,7 +82,7 @@ def test_a_run_that_could_not_write_a_round_can_be_resumed(
     main([*command, "--engine", "inprocess", "--resume"])
 
     assert caught.value.code == 1
-    assert f"{out}/rounds.jsonl ([Errno 27] File too large)" in errors
+    assert re.search(f"{out}/rounds.jsonl.*File too large", errors)
     assert 5 < written < 40
     assert [record["round"] for record in read_rounds(out)] == list(range(40))
     uninterrupted = run_simulated(prepare(read_experiment(EXPERIMENT | small)), tmp_path / "whole")

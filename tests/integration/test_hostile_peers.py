@@ -22,7 +22,13 @@ HONEST, BYZANTINE = range(7), range(7, 12)
 TABLES: dict[str, Any] = {
     "name": "hostile",
     "rounds": 10**6,
-    "devices": {"count": 12, "byzantine": [*BYZANTINE], "quorum": len(HONEST), "deadline_s": 1.0},
+    "devices": {
+        "count": 12,
+        "byzantine": [*BYZANTINE],
+        "quorum": len(HONEST),  # so a round waits for every honest device, however slow
+        "deadline_s": 1.0,
+        "repeats": 1000,
+    },
     "problem": {"kind": "linear-regression", "dimension": 2500},
     "aggregator": {"kind": "median"},
     "attack": {"kind": "sign-flip"},
@@ -53,17 +59,19 @@ ATTACKS = {
     "fetches": (20, 11),
     "fetches-unread": (8, 11),
 }
-# The lines that the attacks of devices must leave in the log.
-REASONS = {
-    "burst": "cut off device 7: too many stray messages",
-    "too-large": "reply of device 8: a message of 32768 bytes: must be at most",
-    "too-large-for-grpc": "device 9 disconnected",  # the reason is gRPC's, which tells the device
-    "endless-chunks": "reply of device 10: chunks of",
-    "never-reads": "devices 7, 8, 9, 10, 11 missed",
+QUICK = {"too-large", "garbage", "many-streams"}
+# The events that the attacks of devices must leave in the log.
+EVENTS: dict[str, dict[str, Any]] = {
+    "burst": {"event": "cut_off", "devices": [7]},
+    "too-large": {"event": "rejected", "device": 8},
+    "too-large-for-grpc": {"event": "gone", "devices": [9]},  # gRPC itself ends the stream
+    "endless-chunks": {"event": "rejected", "device": 10},
+    "never-reads": {"event": "late", "devices": [*BYZANTINE]},
 }
 
 
 # First, before there is another server.
+@pytest.mark.long
 def test_the_model_is_that_of_the_honest_devices(tmp_path: Path) -> None:
     with attacked(TABLES, tmp_path, "0-6") as target:
         with ExitStack() as stack:
@@ -94,7 +102,9 @@ def test_every_attack_is_tested() -> None:
     assert ATTACKS.keys() == KINDS.keys()
 
 
-@pytest.mark.parametrize("kind", ATTACKS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(k, marks=() if k in QUICK else pytest.mark.long) for k in ATTACKS]
+)
 def test_the_run_continues_in_bounded_memory(target: Attacked, kind: str) -> None:
     least_progress, device = ATTACKS[kind]
     target.rounds()
@@ -114,7 +124,7 @@ def test_the_run_continues_in_bounded_memory(target: Attacked, kind: str) -> Non
 
 
 def is_logged(target: Attacked, kind: str) -> bool:
-    return target.server.says(REASONS.get(kind, ""))
+    return kind not in EVENTS or bool(target.server.logged(**EVENTS[kind]))
 
 
 def test_a_device_that_was_cut_off_cannot_join_at_once(target: Attacked) -> None:
@@ -128,7 +138,7 @@ def test_a_device_that_was_cut_off_cannot_join_at_once(target: Attacked) -> None
         again.send(join([device]))
 
         assert again.call.code() == grpc.StatusCode.UNAVAILABLE
-        assert again.call.details().startswith("suspended for ")
+        assert "suspended" in again.call.details()
     assert cut_off.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
 
 

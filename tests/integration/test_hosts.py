@@ -8,7 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, run_summary, running, summary_in, wait_until, write_experiment_file
+from cluster import (
+    PATIENCE_S,
+    SAFE_DEADLINE_S,
+    run_summary,
+    running,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
 
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
@@ -28,7 +36,7 @@ UPLINK = "2mbit"
 EXPERIMENT: dict[str, Any] = {
     "name": "hosts",
     "rounds": 10**6,  # the last server gets --set rounds
-    "devices": {"count": 3, "byzantine": [2], "deadline_s": 1.0},
+    "devices": {"count": 3, "byzantine": [2], "deadline_s": SAFE_DEADLINE_S},
     "problem": {"kind": "quadratic", "dimension": 2000},
     "compressor": {"kind": "identity"},
     "aggregator": {"kind": "centered-clipping"},
@@ -95,6 +103,7 @@ def cluster(tmp_path: Path, keys: Path) -> Iterator[Cluster]:
         yield Cluster(stack, network, tmp_path, keys)
 
 
+@pytest.mark.long
 def test_a_run_survives_cut_links_and_killed_programs(cluster: Cluster) -> None:
     server = cluster.server()
     devices = {index: cluster.device(index) for index in range(3)}

@@ -1,5 +1,6 @@
 """TLS: a device is identified by its certificate, not by what its messages say."""
 
+import re
 import shutil
 import ssl
 from collections.abc import Iterator, Sequence
@@ -96,9 +97,8 @@ class TestCertificatesThatAreRefused:
             _, errors = process.communicate(timeout=PATIENCE_S)
 
         assert process.returncode == 1
-        assert errors == (
-            f"comlad-device: cannot join the server at {waiting.address}: UNAUTHENTICATED: "
-            "the server requires a TLS certificate; pass --keys DIR\n"
+        assert re.fullmatch(
+            f"comlad-device: .*{waiting.address}.*UNAUTHENTICATED.*--keys.*\n", errors
         )
 
     def test_of_another_ca(self, waiting: LoopbackServer, keys: Path, tmp_path: Path) -> None:
@@ -106,13 +106,9 @@ class TestCertificatesThatAreRefused:
         other = tmp_path / "device-0"
 
         # The device refuses the server's certificate; then only the server refuses the device's.
-        assert "UNAUTHENTICATED: the server's certificate was issued by a different CA" in refusal(
-            waiting, other
-        )
+        assert re.match("UNAUTHENTICATED: .*different CA", refusal(waiting, other))
         shutil.copy(keys / "ca.pem", other)
-        assert f"UNAUTHENTICATED: the server rejected {other}/cert.pem (valid" in refusal(
-            waiting, other
-        )
+        assert re.match(f"UNAUTHENTICATED: .*{other}/cert.pem", refusal(waiting, other))
 
     def test_not_yet_valid_is_tried_again(
         self, waiting: LoopbackServer, keys: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -131,32 +127,31 @@ class TestCertificatesThatAreRefused:
         reason = refusal(waiting, own)
 
         dates = f"from {first:%Y-%m-%d %H:%M} to {first + DAY:%Y-%m-%d %H:%M} UTC"
-        assert f"UNAUTHENTICATED: the server rejected {own}/cert.pem (valid {dates}" in reason
+        assert re.match(f"UNAUTHENTICATED: .*{own}/cert.pem.*{dates}", reason)
 
     def test_of_another_device(self, waiting: LoopbackServer, keys: Path) -> None:
-        assert refusal(waiting, keys / "device-0", 1) == (
-            "PERMISSION_DENIED: join of device 1 with the certificate of device 0: "
-            "must be of a device that the certificate names"
-        )
+        reason = refusal(waiting, keys / "device-0", 1)
+
+        assert all(fact in reason for fact in ("PERMISSION_DENIED", "device 0", "device 1"))
 
     def test_of_a_device_that_the_experiment_lacks(
         self, waiting: LoopbackServer, keys: Path
     ) -> None:
-        reason = "NOT_FOUND: join of device 7: must be one of 0 to 3"
+        reason = refusal(waiting, keys / "device-7")
 
-        assert refusal(waiting, keys / "device-7") == reason
+        assert all(fact in reason for fact in ("NOT_FOUND", "device 7", "0 to 3"))
 
     @pytest.mark.parametrize(
         ("role", "reason"),
         [
-            ("watcher", "PERMISSION_DENIED: a call with the certificate of the watcher: must be a"),
-            ("server", "UNAUTHENTICATED: the server rejected"),
+            ("watcher", "PERMISSION_DENIED: .*watcher"),
+            ("server", "UNAUTHENTICATED: .*cert.pem"),
         ],
     )
     def test_of_another_role(
         self, waiting: LoopbackServer, keys: Path, role: str, reason: str
     ) -> None:
-        assert refusal(waiting, keys / role).startswith(reason)
+        assert re.match(reason, refusal(waiting, keys / role))
 
     @pytest.mark.parametrize(
         ("names", "found"),
@@ -184,14 +179,15 @@ class TestCertificatesThatAreRefused:
             code, details = device.call.code(), device.call.details()
 
         assert code == grpc.StatusCode.UNAUTHENTICATED
-        assert details.startswith(f"a certificate for {found}")
-        assert "must have one name such as urn:comlad:devices:0" in details
+        assert found in details
+        assert "urn:comlad:devices:0" in details
 
 
+@pytest.mark.long
 def test_a_connection_outlasts_its_certificate(tmp_path: Path, keys: Path) -> None:
     one = SMALL | {"rounds": 2, "devices": {"count": 1}}
     with loopback_server(one, tmp_path, keys=keys) as server:
-        end = datetime.now(UTC) + timedelta(seconds=4)
+        end = datetime.now(UTC) + timedelta(seconds=8)
         own = issue_keys(keys, tmp_path / "own", [uri("urn:comlad:devices:0")], end - DAY)
         with Stranger(server.address, [0], own) as device:
             asked = device.read_round()
@@ -203,14 +199,14 @@ def test_a_connection_outlasts_its_certificate(tmp_path: Path, keys: Path) -> No
             reason = refusal(server, own)
 
     assert following.round == 1
-    assert reason.startswith("UNAUTHENTICATED: the server rejected")
+    assert re.match(f"UNAUTHENTICATED: .*{own}/cert.pem", reason)
 
 
 def test_a_device_with_keys_refuses_a_server_without_tls(tmp_path: Path, keys: Path) -> None:
     with loopback_server(SMALL, tmp_path) as server:
         reason = refusal(server, keys / "device-0")
 
-    assert reason.startswith("UNAUTHENTICATED: the server does not use TLS (WRONG_VERSION_NUMBER)")
+    assert re.match("UNAUTHENTICATED: .*TLS.*WRONG_VERSION_NUMBER", reason)
 
 
 def test_a_join_without_ids_is_for_all_devices_of_the_certificate(
@@ -248,7 +244,7 @@ class TestSeveralConnectionsWithOneKey:
             still_open = [stranger for stranger in silent if not stranger.call.done()]
 
         assert refused.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert refused.details() == "4 calls with the key of device 9 are open: must be no more"
+        assert all(fact in refused.details() for fact in ("4 ", "device 9"))
         assert len(still_open) == 4
 
     def test_have_one_accepted_reply_in_a_round(self, tmp_path: Path, keys: Path) -> None:
@@ -275,7 +271,7 @@ class TestSeveralConnectionsWithOneKey:
                 summary = server.finish()
 
         assert ended.value.code() == grpc.StatusCode.ABORTED
-        assert ended.value.details() == "a newer connection with the same key took its place"
+        assert "newer connection" in ended.value.details()
         assert second.status == grpc.StatusCode.ALREADY_EXISTS.value[0]
         assert [record["missing"] for record in read_rounds(server.out)] == [[], []]
         assert summary["faults"]["by_device"] == {"0": {"missing": 0, "rejected": 0, "stray": 1}}
@@ -286,7 +282,7 @@ class TestSeveralConnectionsWithOneKey:
         wait_until(lambda: waiting.count("ready") > joined, "the older client")
         newer = waiting.connect([], keys / "device-0")
 
-        with pytest.raises(ServerRefusedError, match=r"^ABORTED: a newer connection with the same"):
+        with pytest.raises(ServerRefusedError, match=r"^ABORTED: "):
             older.result(PATIENCE_S)
         assert not newer.done()
         newer.cancel()

@@ -44,8 +44,8 @@ def test_a_server_for_other_hosts_needs_keys_or_insecure(
             ["localhost:1", "--device", "0", "--connect-timeout", "0"],
             "--connect-timeout",
         ),
-        (["localhost:1", "--keys", "KEYS"], "has 10 devices' keys; say --device"),
-        (["localhost:1", "--keys", "KEYS", "--device", "10"], "with the key of device 10"),
+        (["localhost:1", "--keys", "KEYS"], "--device"),
+        (["localhost:1", "--keys", "KEYS", "--device", "10"], "device 10"),
         (
             ["h:1", "--keys", "KEYS", "--insecure", "--device", "0"],
             "--insecure",

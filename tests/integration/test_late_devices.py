@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import PATIENCE_S, SMALL, free_address, running, wait_until, write_experiment_file
+from expected_errors import raises
 from loopback import LoopbackServer, loopback_server
 from stranger import Stranger
 
@@ -64,7 +65,7 @@ def test_stays_after_a_run_that_has_diverged(tmp_path: Path) -> None:
         lose_device_3(server)
         server.connect([3]).result(PATIENCE_S)
 
-        with pytest.raises(RoundError, match="diverged"):
+        with raises("diverged", error=RoundError):
             server.finish()
 
 
@@ -87,7 +88,7 @@ def test_holds_a_finished_run_and_writes_only_json(tmp_path: Path) -> None:
         log.open("w") as both,
         running(command, None, stdout=both, stderr=subprocess.STDOUT) as server,
     ):
-        wait_until(lambda: "finished; results" in log.read_text(), "the end")
+        wait_until(lambda: '"event": "finished"' in log.read_text(), "the end")
         main(["watch", address, "--json"])  # returns, since the run is over
         server.terminate()
 

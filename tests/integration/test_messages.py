@@ -125,7 +125,7 @@ def test_accepts_a_reply_after_misaddressed_ones(tmp_path: Path) -> None:
 
 
 def test_continues_if_grpc_rejects_a_message(tmp_path: Path) -> None:
-    with (  # the server stays, or else it could be gone before the device has read its status
+    with (  # the server stays, otherwise it could be gone before the device has read its status
         loopback_server(EXPERIMENT, tmp_path, stay_s=PATIENCE_S) as server,
         server.devices([0, 1]),
         Stranger(server.address, [BYZANTINE]) as byzantine,
@@ -166,10 +166,8 @@ def test_accepts_the_first_of_two_replies(tmp_path: Path) -> None:
 
 
 def test_ends_the_stream_of_a_device_that_is_rejected_too_often(tmp_path: Path) -> None:
-    experiment = EXPERIMENT | {"devices": EXPERIMENT["devices"] | {"deadline_s": 1.0}}
-
     with (
-        loopback_server(experiment, tmp_path) as server,
+        loopback_server(EXPERIMENT, tmp_path) as server,
         Stranger(server.address, [BYZANTINE]) as byzantine,
     ):
         with server.devices([0, 1]):
@@ -192,7 +190,7 @@ NOT_JOINED = {
     "no device": (join([]), "INVALID_ARGUMENT"),
     "a device twice": (join([2, 2]), "INVALID_ARGUMENT"),
     "a device that is taken": (join([0]), "ALREADY_EXISTS"),
-    "bytes that are no message": (b"\xff\xff\xff", "INVALID_ARGUMENT"),
+    "bytes that are not a message": (b"\xff\xff\xff", "INVALID_ARGUMENT"),
 }
 
 

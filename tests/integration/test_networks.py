@@ -156,6 +156,7 @@ def test_one_cpu_handles_the_packets_of_an_interface() -> None:
     assert int(read.stdout, 16) == 1
 
 
+@pytest.mark.long
 def test_devices_in_one_process_share_the_bytes_of_its_link(tmp_path: Path) -> None:
     summary = in_namespaces(experiment("rounds=2"), tmp_path, per_process=3).summary
 

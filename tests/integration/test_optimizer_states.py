@@ -105,7 +105,7 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
     assert not checkpoint.snapshot.device_states()
     assert not (tmp_path / "checkpoints" / "devices").exists()
     assert "downlink/model" not in checkpoint.snapshot.arrays
-    sent = checkpoint.snapshot.server_state(prepared).sent
+    sent = checkpoint.snapshot.server_state(prepared.method).sent
     assert sent is not None
     assert sent.model.tolist() == checkpoint.snapshot.arrays["model"].tolist()
 

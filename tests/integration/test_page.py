@@ -1,4 +1,4 @@
-"""The page of a running server: a process of its own, whose failure does not matter to the run."""
+"""A server's dashboard runs in a separate process, whose failure does not affect the run."""
 
 import json
 import os
@@ -25,25 +25,25 @@ from cluster import (
 
 pytestmark = pytest.mark.integration
 
-LONG = SMALL | {"rounds": 10**6, "devices": {"count": 2, "deadline_s": 0.5}}
+LONG = SMALL | {"rounds": 10**6, "devices": {"count": 2, "deadline_s": PATIENCE_S}}
 
 
 @contextmanager
 def shown(tables: dict[str, Any], directory: Path) -> Iterator[tuple[Server, str]]:
-    """A server and the URL of its page."""
+    """A server and the URL of its dashboard."""
     with serving(tables, directory, "--page", "127.0.0.1:0") as server:
-        wait_until(lambda: len(server.events()) > 1, "the address of the page")
+        wait_until(lambda: len(server.events()) > 1, "the address of the dashboard")
         yield server, server.events()[1]["url"]
 
 
 def page_process(server: Server) -> int:
-    """The id of the process that serves the page."""
+    """The id of the process that serves the dashboard."""
     (child,) = psutil.Process(server.process.pid).children()
     return child.pid
 
 
 def read_events(url: str) -> list[dict[str, Any]]:
-    """All views that a page gets until the run is over."""
+    """All views that a dashboard receives until the run is over."""
     with urlopen(url, timeout=PATIENCE_S) as events:
         lines = [line for line in events if line.startswith(b"data: ")]
     return [json.loads(line.removeprefix(b"data: ")) for line in lines]
@@ -67,6 +67,7 @@ def test_shows_the_end_of_a_run_and_stays_as_a_file(tmp_path: Path) -> None:
     assert "dashboard" not in log.replace(f"dashboard on {url}", "")
 
 
+@pytest.mark.long
 def test_ends_with_a_server_that_is_killed(tmp_path: Path) -> None:
     with shown(LONG, tmp_path) as (server, url):
         process = page_process(server)
@@ -74,13 +75,15 @@ def test_ends_with_a_server_that_is_killed(tmp_path: Path) -> None:
             events.readline()
             server.process.kill()
             *_, last = [line for line in events if line.startswith(b"data: ")]
-        wait_until(lambda: not psutil.pid_exists(process), "the end of the page")
+        wait_until(lambda: not psutil.pid_exists(process), "the end of the dashboard")
 
     status = json.loads(last.removeprefix(b"data: "))["status"]
-    assert (status["state"], status["reason"]) == ("stopped", "the server was killed")
+    assert status["state"] == "stopped"
+    assert "killed" in status["reason"]
 
 
-def test_a_run_continues_without_its_page(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_a_run_continues_without_its_dashboard(tmp_path: Path) -> None:
     expected = run_summary(write_experiment_file(tmp_path, SMALL), tmp_path / "other")
 
     with shown(SMALL, tmp_path) as (server, _):
@@ -92,6 +95,7 @@ def test_a_run_continues_without_its_page(tmp_path: Path) -> None:
     assert summary["model_sha256"] == expected["model_sha256"]
 
 
+@pytest.mark.long
 def test_a_signal_to_all_processes_leaves_the_page(tmp_path: Path) -> None:
     with shown(LONG, tmp_path) as (server, url):
         with urlopen(f"{url}health"), devices(server.address, 0, 1):

@@ -1,15 +1,17 @@
 """A networked run and the in-process run of an experiment give the same model and the same bytes.
 
-That server and devices are processes makes no difference: one test shows that for each
-program, the others connect coroutines of this process over loopback.
+One test for each program starts real processes. The other tests run the server and the devices as
+coroutines that connect over loopback, which is faster.
 """
 
 import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
-from cluster import DIGITS, PATIENCE_S, SMALL, read_rounds
+from cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds
+from loopback import loopback_server
 from parity import assert_same_run, compare_engines, run_simulated
 
 from comlad.experiment import Prepared, prepare, read_experiment, read_experiment_file
@@ -103,6 +105,7 @@ def test_devices_make_the_same_local_steps_over_the_network(tmp_path: Path) -> N
     assert summary["rounds"] == 12
 
 
+@pytest.mark.long
 def test_the_model_does_not_depend_on_the_number_of_clients(tmp_path: Path) -> None:
     experiment = prepared(FIGURE_6 | {"rounds": 5})
 
@@ -185,24 +188,32 @@ def test_loopback_gives_the_results_of_the_simulation(
     assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
 
 
+@pytest.mark.parametrize("sampling", [{}, {"batch_size": 2}], ids=["full batches", "minibatches"])
 @pytest.mark.parametrize(
     "coding", [{"kind": "draco-cyclic", "load": 5}, {"kind": "draco-repetition", "load": 6}]
 )
-def test_decoding_finds_the_byzantine_devices(coding: dict[str, Any], tmp_path: Path) -> None:
+def test_decoding_finds_the_byzantine_devices(
+    coding: dict[str, Any], sampling: dict[str, Any], tmp_path: Path
+) -> None:
     devices = {"count": 12, "byzantine": 2, "deadline_s": PATIENCE_S}
     tables = SMALL | {"devices": devices, "coding": coding, "attack": {"kind": "sign-flip"}}
+    tables |= {"problem": {"kind": "least-squares", "samples": 96}, "sampling": sampling}
 
     summary = compare_engines(prepared(tables), tmp_path, 4)
+    honest = tables | {"attack": {"kind": "sign-flip", "factor": 1.0}}
+    run_simulated(prepared(honest), tmp_path / "honest")
 
     assert summary["decode_failed"] == 0
     for record in read_rounds(tmp_path / "networked"):
         assert record["suspects"] == summary["configured_byzantine"]
+    model, expected = (np.load(tmp_path / out / "model.npy") for out in ("networked", "honest"))
+    assert np.linalg.norm(model - expected) < 1e-9 * np.linalg.norm(expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redraw", [False, True])
 def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
-    # Long beside what an honest device takes: a round without a reply lasts as long.
-    devices = {"count": 6, "byzantine": 2, "redraw": redraw, "deadline_s": 2.0}
+    devices = {"count": 6, "byzantine": 2, "redraw": redraw, "deadline_s": SAFE_DEADLINE_S}
     tables = SMALL | {
         "rounds": 4,
         "devices": devices,
@@ -215,6 +226,28 @@ def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
 
     missing = [record["missing"] for record in read_rounds(tmp_path / "networked")]
     assert [len(devices) for devices in missing] == [0, 0, 2, 2]
+
+
+def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
+    """The server's file has the default target, so only the command line selects the message."""
+    tables = DM21 | {
+        "devices": {"count": 4, "byzantine": [3], "deadline_s": PATIENCE_S},
+        "estimator": {"kind": "ef14"},
+        "attack": {"kind": "gaussian"},
+    }
+    options = ("--attack", "gaussian", "--set", "replaces=message")
+
+    with (
+        loopback_server(tables, tmp_path) as server,
+        server.devices(range(3)),
+        devices(server.address, 3, options=options, program="comlad_device.byzantine"),
+    ):
+        model = server.finish()["model_sha256"]
+
+    for target in ("update", "message"):
+        attack = {"attack": {"kind": "gaussian", "replaces": target}}
+        simulated = run_simulated(prepared(tables | attack), tmp_path / target)
+        assert (model == simulated["model_sha256"]) == (target == "message")
 
 
 def test_the_experiment_file_of_a_run_repeats_it(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Parts that comlad does not have: from an installed package, and from a file of the experiment."""
+"""Custom components: from an installed package, and from a file of the experiment."""
 
 import os
 import shutil
@@ -25,7 +25,7 @@ EXPERIMENT: dict[str, Any] = {
     "attack": {"kind": "sample-ascent", "factor": 50.0},
     "step": {"learning_rate": 1e-5},
 }
-# A part of every family, the paths relative to the experiment file.
+# One component of every family. The paths are relative to the experiment file.
 FROM_A_FILE: dict[str, Any] = {
     "name": "files",
     "rounds": 5,
@@ -67,7 +67,8 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-def test_both_engines_run_parts_of_another_package(
+@pytest.mark.long
+def test_both_engines_run_components_of_another_package(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     file = write_experiment_file(tmp_path, EXPERIMENT)
@@ -82,14 +83,15 @@ def test_both_engines_run_parts_of_another_package(
     assert len(models) == 1
 
 
-def test_list_shows_the_package_of_a_part(environment: dict[str, str]) -> None:
+@pytest.mark.long
+def test_list_shows_the_package_of_a_component(environment: dict[str, str]) -> None:
     listed = run_comlad("list", env=environment).stdout
 
     assert "sample-median()  [comlad_sample]" in listed
     assert "sample-ascent(factor = 100.0)  [comlad_sample]" in listed
 
 
-def test_both_engines_run_parts_from_a_file(tmp_path: Path) -> None:
+def test_both_engines_run_components_from_a_file(tmp_path: Path) -> None:
     shutil.copytree(PLUGIN / "files", tmp_path / "code")
     page = (PLUGIN.parents[1] / "docs" / "plugins.md").read_text("utf-8")
     (tmp_path / "code" / "int8.py").write_text(files_in(page)["int8.py"])

@@ -1,4 +1,4 @@
-"""Runs with [privacy]: what is refused, printed and stored, and the ledger over restarts."""
+"""Runs with [privacy]: refused settings, the reported guarantee, and the ledger across restarts."""
 
 import json
 import signal
@@ -17,11 +17,10 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from comlad_server._sent_rounds import SentRounds
+from expected_errors import raises
 from loopback import loopback_server
 from parity import compare_engines
 from privacy_trials import private_tables, write_records
-from samples import config_error
 
 from comlad.datasets import read_device_samples
 from comlad.errors import ConfigError
@@ -34,6 +33,7 @@ from comlad.wire import encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.report import report
+from comlad_server._privacy import SentRounds
 from comlad_server.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
@@ -53,52 +53,58 @@ def simulated(directory: Path, *assignments: str) -> Prepared:
 
 
 @pytest.mark.parametrize(
-    ("changes", "error"),
+    ("changes", "key"),
     [
         ("coding.load=2", "coding"),
         ("coding.tasks=redrawn", "coding"),
-        ("sampling.batch_size=2", "batch_size"),
+        ("sampling.batch_size=2", "sampling.batch_size"),
         ("local.steps=2", "local.steps"),
         *(
             (f"estimator.kind={kind}", "estimator.kind")
             for kind in sorted(ESTIMATORS.builtin.keys() - PRIVATE_ESTIMATORS)
         ),
-        ("local.optimizer={kind='adamw',learning_rate=0.1}", "optimizer"),
+        ("local.optimizer={kind='adamw',learning_rate=0.1}", "local.optimizer"),
         ("problem={kind='language-model',model='x',data='x.txt'}", "problem.kind"),
-        ("preset=diloco local.optimizer={kind='adamw',learning_rate=0.1}", "optimizer"),
-        ("audit={}", "[audit]"),
+        ("preset=diloco local.optimizer={kind='adamw',learning_rate=0.1}", "local.optimizer"),
+        ("audit={}", "audit"),
         ("problem={kind='quadratic'}", "problem.kind"),
         ("problem={kind='least-squares'}", "privacy.mode"),
-        ("problem.standardize=true", "standardize"),
-        ("attack.kind=ipm", "privacy.mode"),
+        ("problem.standardize=true", "problem.standardize"),
+        ("attack.kind=ipm", "attack.kind"),
         ("devices.redraw=true", "devices.redraw"),
-        *((f"privacy.{key}={x}", key) for key in ("epsilon", "delta", "clip") for x in (0, "inf")),
-        ("problem={kind='least-squares'} privacy={epsilon=1,delta=0.01}", "below 1/100"),
+        *(
+            (f"privacy.{key}={x}", f"privacy.{key}")
+            for key in ("epsilon", "delta", "clip")
+            for x in (0, "inf")
+        ),
+        ("problem={kind='least-squares'} privacy={epsilon=1,delta=0.01}", "privacy.delta"),
     ],
 )
-def test_refuses_a_false_promise(changes: str, error: str) -> None:
-    assert error in config_error(private_tables(*changes.split()))
+def test_refuses_settings_that_break_the_guarantee(changes: str, key: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        prepare(read_experiment(private_tables(*changes.split())))
+
+    assert caught.value.key == key
 
 
 def test_refuses_a_plugin_that_only_inherits_clipping(tmp_path: Path) -> None:
     text = "from comlad.problems import SoftmaxRegression\nclass Own(SoftmaxRegression): ..."
     (tmp_path / "inherits.py").write_text(text)
 
-    error = config_error(private_tables(f"problem.kind={tmp_path}/inherits.py:Own"))
+    with pytest.raises(ConfigError, match="clipped_gradients"):
+        prepare(read_experiment(private_tables(f"problem.kind={tmp_path}/inherits.py:Own")))
 
-    assert "its own clipped_gradients" in error
 
-
-def test_refuses_what_it_learns_with_the_data(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="below 1/10"):
+def test_refuses_settings_that_conflict_with_the_data(tmp_path: Path) -> None:
+    with raises("invalid-value", "privacy.delta"):
         simulated(tmp_path, "privacy.delta=0.1")
-    with pytest.raises(ConfigError, match="loss and accuracy have no noise"):
+    with raises("conflict", "--report"):
         with_device_data(simulated(tmp_path), write_records(tmp_path), reporting=[0])
-    with pytest.raises(ConfigError, match="secret noise cannot be repeated"):
+    with raises("conflict", "privacy.mode"):
         Simulation(simulated(tmp_path, "privacy.mode=protected"))
 
 
-def test_refuses_a_file_whose_width_tells_of_one_record(tmp_path: Path) -> None:
+def test_refuses_a_file_whose_width_reveals_a_record(tmp_path: Path) -> None:
     (tmp_path / "sparse").write_text("0 1:1\n1 2:1\n")
     problem = SoftmaxRegression(data="devices", shape=(2,), classes=2)
 
@@ -145,7 +151,7 @@ def test_the_server_refuses_a_device_without_noise(
     monkeypatch.setattr("comlad_device._client.encode_ready", lambda *_: encode_ready())
 
     with loopback_server(simulated(tmp_path), tmp_path) as server:
-        with pytest.raises(ServerRefusedError, match="without adds_noise"):
+        with pytest.raises(ServerRefusedError, match=r"^FAILED_PRECONDITION: .*noise"):
             server.connect([0]).result(PATIENCE_S)
 
 
@@ -154,7 +160,7 @@ def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
         server.finish()
 
     with loopback_server(simulated(tmp_path, "rounds=5"), tmp_path, resume=True) as server:
-        with pytest.raises(ConfigError, check=lambda e: (e.code, e.key) == ("mismatch", "rounds")):
+        with raises("mismatch", "rounds"):
             server.finish()
 
 

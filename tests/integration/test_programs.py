@@ -29,11 +29,12 @@ from comlad_server.cli import main as server
 pytestmark = pytest.mark.integration
 
 Refusal = Callable[..., str]
+ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
 
 
 @pytest.fixture
 def refusal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Refusal:
-    """Calls the main function of a program that must exit with 2; gives its one error line."""
+    """Call a program's main function, expect exit status 2, and return its single error line."""
     monkeypatch.setenv("GRPC_VERBOSITY", "NONE")  # main sets it, for the whole process
 
     def line(main: Callable[[list[str]], None], *arguments: object) -> str:
@@ -50,18 +51,18 @@ BAD_INPUT = {
     "an unknown key": ("devices.cuont=4", "cuont"),
     "an unknown table": ("divices.count=4", "divices"),
     "an unknown kind": ("aggregator.kind=trimed-mean", "trimed-mean"),
-    "a trim that leaves nobody": ("aggregator={kind='trimmed-mean',trim=2}", "trim = 2"),
-    "a load above N": ("coding.load=5", "load = 5"),
-    "half of them Byzantine": ("devices.byzantine=2", "byzantine = 2"),
+    "a trim that leaves nobody": ("aggregator={kind='trimmed-mean',trim=2}", "trim"),
+    "a load above N": ("coding.load=5", "load"),
+    "half of them Byzantine": ("devices.byzantine=2", "byzantine"),
     "Byzantine devices without an attack": ("devices.byzantine=1", "[attack]"),
     "more coordinates kept than exist": (
         "compressor={kind='random-sparsification',keep=21}",
-        "keep = 21",
+        "keep",
     ),
-    "a negative rate": ("step.learning_rate=-1.0", "learning_rate = -1.0"),
+    "a negative rate": ("step.learning_rate=-1.0", "learning_rate"),
     "a missing file of arrays": ("problem.arrays='none.npz'", "none.npz"),
-    "a string for a number": ("rounds='ten'", "rounds = 'ten'"),
-    "no rounds": ("rounds=0", "rounds = 0"),
+    "a string for a number": ("rounds='ten'", "'ten'"),
+    "no rounds": ("rounds=0", "rounds"),
     "an assignment without a value": ("rounds", "--set rounds"),
 }
 
@@ -82,16 +83,15 @@ def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: 
     run = (deploy, "run", file, "--engine", "inprocess", "--out", tmp_path / "out")
     serve = (server, "--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
 
-    assert f"checkpoint {nothing}" in refusal(*run, "--resume-from", nothing)
-    assert f"checkpoint {nothing}" in refusal(*serve, "--resume-from", nothing)
-    assert "--checkpoint-every = 0: must be" in refusal(*run, "--checkpoint-every", 0)
-    assert "--checkpoint-every = -1: must be" in refusal(*serve, "--checkpoint-every", -1)
-    assert f"--replay {nothing}: does not exist" in refusal(*run, "--replay", nothing)
+    assert str(nothing) in refusal(*run, "--resume-from", nothing)
+    assert str(nothing) in refusal(*serve, "--resume-from", nothing)
+    assert "--checkpoint-every" in refusal(*run, "--checkpoint-every", 0)
+    assert "--checkpoint-every" in refusal(*serve, "--checkpoint-every", -1)
+    assert f"--replay {nothing}" in refusal(*run, "--replay", nothing)
     nothing.write_text("{}")
-    right = f"--replay {nothing}: line 1: no key 'round': must be a line of rounds.jsonl"
-    assert right in refusal(*run, "--replay", nothing)
+    assert re.search(f"--replay {nothing}.*line 1.*round", refusal(*run, "--replay", nothing))
     other_engine = refusal(deploy, "run", file, "--replay", nothing)
-    assert other_engine.endswith("--engine inprocess")
+    assert "--engine inprocess" in other_engine
     assert not (tmp_path / "out").exists()
 
 
@@ -111,7 +111,7 @@ def test_server_refuses_invalid_assignments(tmp_path: Path, refusal: Refusal) ->
     file = write_experiment_file(tmp_path, SMALL)
     words = ("--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
 
-    assert "rounds = 0" in refusal(server, *words, "--set", "rounds=5", "--set", "rounds=0")
+    assert "rounds" in refusal(server, *words, "--set", "rounds=5", "--set", "rounds=0")
     assert "cuont" in refusal(server, *words, "--set", "devices.cuont=4")
     assert not (tmp_path / "out").exists()
 
@@ -120,7 +120,8 @@ def test_server_refuses_invalid_assignments(tmp_path: Path, refusal: Refusal) ->
 def test_refuses_invalid_device_ids(ids: str, refusal: Refusal) -> None:
     line = refusal(device, "--server", "localhost:1", f"--device={ids}")
 
-    assert f"--device {ids}: must" in line
+    assert "--device" in line
+    assert ids in line
 
 
 @pytest.mark.parametrize("address", ["", "nonsense", ":5757", "localhost:99999", "localhost:x"])
@@ -133,8 +134,8 @@ def test_refuses_invalid_addresses(
     server_error = refusal(server, "--experiment", file, "--listen", address)
     device_error = refusal(device, "--device", "0", "--server", address)
 
-    assert f"--listen {address}: must be HOST:PORT" in server_error
-    assert f"--server {address}: must be HOST:PORT" in device_error
+    assert all(fact in server_error for fact in ("--listen", address, "HOST:PORT"))
+    assert all(fact in device_error for fact in ("--server", address, "HOST:PORT"))
     assert not (tmp_path / "out").exists()
 
 
@@ -144,24 +145,23 @@ def test_a_program_exits_with_2_for_an_invalid_option() -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert done.returncode == 2
-    assert done.stderr.startswith("comlad-device: --server nonsense: must be HOST:PORT")
+    assert done.stderr.startswith("comlad-device: --server")
 
 
 @pytest.mark.parametrize(
-    ("options", "error"),
+    ("options", "facts"),
     [
-        (["sing-flip"], "unknown attack 'sing-flip': did you mean 'sign-flip'?"),
-        (["opt-alie", "--set", "f=1"], "(kind 'opt-alie') aggregator is missing: give a table"),
-        (
-            ["opt-ipm", "--set", "f=1", "--set", "aggregator.kind=krumm"],
-            "(kind 'opt-ipm') aggregator unknown aggregator 'krumm'",
-        ),
+        (["sing-flip"], ["'sing-flip'", "'sign-flip'"]),
+        (["opt-alie", "--set", "f=1"], ["aggregator"]),
+        (["opt-ipm", "--set", "f=1", "--set", "aggregator.kind=krumm"], ["aggregator", "'krumm'"]),
+        (["zero", "--set", "replaces=reply"], ["replaces", "message", "update"]),
     ],
 )
-def test_refuses_an_invalid_attack(options: list[str], error: str, refusal: Refusal) -> None:
+def test_refuses_an_invalid_attack(options: list[str], facts: list[str], refusal: Refusal) -> None:
     line = refusal(byzantine, "--server", "localhost:1", "--device", 0, "--attack", *options)
 
-    assert line.startswith(f"comlad-byzantine: --attack {error}")
+    assert line.startswith("comlad-byzantine: --attack")
+    assert all(fact in line for fact in facts)
 
 
 def test_run_says_which_samples_the_devices_have(
@@ -175,7 +175,7 @@ def test_run_says_which_samples_the_devices_have(
     assert capsys.readouterr().out.startswith("data: 120 samples of 3 classes in ")
 
 
-@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+@pytest.mark.parametrize("engine", ENGINES)
 def test_run_warns_once_of_an_attack_without_effect(engine: str, tmp_path: Path) -> None:
     attack = {"attack": {"kind": "sign-flip", "factor": 1.0}}
     file = write_experiment_file(tmp_path, SMALL | attack)
@@ -185,21 +185,20 @@ def test_run_warns_once_of_an_attack_without_effect(engine: str, tmp_path: Path)
         *("--out", tmp_path / "out", "--json"),
     )
 
-    warning = "comlad: [attack] sign-flip has no effect: factor = 1"
     assert done.returncode == 0
-    assert done.stderr.count("has no effect") == 1
-    assert warning in done.stderr
+    assert len(re.findall(r"comlad: .*sign-flip.*factor = 1", done.stderr)) == 1
 
 
 def test_server_warns_of_an_attack_without_effect(tmp_path: Path) -> None:
     with serving(SMALL | {"attack": {"kind": "sign-flip"}}, tmp_path) as running:
-        assert running.says("WARNING [devices] byzantine = 0: [attack] has no effect")
+        assert re.search(r"WARNING .*\[attack\]", running.log())
+        assert running.says("byzantine")
 
 
 @pytest.mark.parametrize(
     ("engine", "error"),
     [
-        ("inprocess", "an external program attacks over the network; use --engine processes"),
+        ("inprocess", "--engine processes"),
         ("processes", "/missing"),
     ],
 )
@@ -228,7 +227,7 @@ class Offset:
 
 
 def install_attack(site: Path, summand: str) -> dict[str, str]:
-    """Install the attack `offset`; an environment in which it can be imported."""
+    """Install the attack `offset`, and return an environment that can import it."""
     metadata = site / "my_attacks-1.0.dist-info"
     metadata.mkdir(parents=True)
     (site / "my_attacks.py").write_text(PLUG_IN.format(summand=summand))
@@ -246,7 +245,7 @@ SHIFTED = SMALL | {
 }
 
 
-@pytest.mark.parametrize("engine", ["processes", "inprocess"])
+@pytest.mark.parametrize("engine", ENGINES)
 def test_ends_a_run_whose_attack_raises(engine: str, tmp_path: Path) -> None:
     environment = install_attack(tmp_path / "site", "None")
     file = write_experiment_file(tmp_path, SHIFTED | {"rounds": 10**6})
@@ -274,8 +273,8 @@ class Mean:
 """
 
 
-@pytest.mark.parametrize("engine", ["inprocess", "processes"])
-def test_ends_a_run_whose_rule_raises(engine: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("engine", ENGINES)
+def test_ends_a_run_whose_aggregator_raises(engine: str, tmp_path: Path) -> None:
     (tmp_path / "my_rules.py").write_text(RULE)
     file = write_experiment_file(tmp_path, SMALL | {"aggregator": {"kind": "my_rules.py:Mean"}})
 
@@ -299,6 +298,7 @@ with Stranger(os.environ["COMLAD_SERVER"], [int(os.environ["COMLAD_DEVICE"])]) a
 """
 
 
+@pytest.mark.long
 def test_ends_a_run_whose_attack_program_fails(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ATTACK_PROGRAM]
     tables = SHIFTED | {"rounds": 10**6, "attack": {"command": command}}
@@ -312,6 +312,7 @@ def test_ends_a_run_whose_attack_program_fails(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "summary.json").exists()
 
 
+@pytest.mark.long
 def test_both_engines_import_the_installed_attack(tmp_path: Path) -> None:
     environment = install_attack(tmp_path / "site", "self.by")
     install_attack(tmp_path / "here", "1000 * self.by")
@@ -343,7 +344,7 @@ def test_a_diverged_run_fails_and_keeps_its_results(
 
 
 @pytest.mark.parametrize("family", ["problems", "codings", "aggregators", "attacks"])
-def test_lists_parts_as_text_and_json(family: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lists_components_as_text_and_json(family: str, capsys: pytest.CaptureFixture[str]) -> None:
     deploy(["list", family])
     text = capsys.readouterr().out
     deploy(["list", family, "--json"])

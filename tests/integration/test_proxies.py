@@ -41,7 +41,7 @@ LARGE = SMALL | {"rounds": 40, "problem": {"kind": "quadratic", "dimension": 200
 
 @contextmanager
 def proxy(command: list[str], configuration: str, directory: Path, server: str) -> Iterator[str]:
-    """Run a program whose last argument is its configuration, on a free port; gives its address."""
+    """Run a program whose last argument is its configuration, on a free port; yield its address."""
     address, file = free_address(), directory / "proxy.conf"
     own = {"0.0.0.0": "127.0.0.1", "443": address.split(":")[1], "127.0.0.1:5757": server}
     file.write_text(re.sub("|".join(own), lambda match: own[match[0]], configuration))

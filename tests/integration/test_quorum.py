@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
+from cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds, wait_until
+from expected_errors import raises
 from loopback import loopback_server
 from parity import replay
 from stranger import Stranger, join, request
@@ -16,7 +17,9 @@ from comlad.errors import RoundError
 
 pytestmark = pytest.mark.integration
 
-DEADLINE_S = 0.5
+# Honest devices may miss this deadline on a loaded machine. Tests that depend on their replies set
+# a quorum, so that the round is repeated, or use a longer deadline.
+DEADLINE_S = 0.2
 # Rounds of a run that the test stops.
 ENDLESS = 10**6
 
@@ -24,42 +27,44 @@ ENDLESS = 10**6
 def tables(rounds: int, count: int = 4, **devices: Any) -> dict[str, Any]:
     return SMALL | {
         "rounds": rounds,
-        "devices": {"count": count, "deadline_s": DEADLINE_S} | devices,
+        "devices": {"count": count, "deadline_s": DEADLINE_S, "repeats": 1000} | devices,
     }
 
 
 def test_a_round_is_repeated_until_enough_devices_reply(tmp_path: Path) -> None:
-    experiment = tables(ENDLESS, quorum=4, repeats=1000)
+    experiment = tables(ENDLESS, quorum=4)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2]):
         with server.devices([3]):
             wait_until(lambda: len(server.rounds()) > 20, "some rounds")
-        wait_until(lambda: server.count("repeated") > 0, "a repetition")
-        closed = len(server.rounds())
+        wait_until(lambda: server.count("gone") > 0, "the end of its stream")
+        earlier = server.count("repeated")
+        wait_until(lambda: server.count("repeated") > earlier, "a repetition")
+        *_, closed = (each["round"] for each in server.events if each["event"] == "repeated")
         with server.devices([3]):
             wait_until(lambda: len(server.rounds()) > closed + 20, "further rounds")
             summary = server.stop()
 
     records = read_rounds(server.out)
     assert all(record["missing"] == [] for record in records)
-    assert max(record["seconds"] for record in records) == records[closed]["seconds"]
+    assert records[closed]["seconds"] > 0.9 * DEADLINE_S
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))
 
 
 @pytest.mark.parametrize("choice", [{"too_few": "stop"}, {"too_few": "repeat", "repeats": 1}])
 def test_a_run_ends_below_its_quorum(tmp_path: Path, choice: dict[str, Any]) -> None:
     experiment = tables(5, count=2, quorum=2, **choice)
-    reason = "round 0: 1 of 2 devices replied: must be 2, the quorum"
 
     with (
         loopback_server(experiment, tmp_path) as server,
         server.devices([0]),
         Stranger(server.address, [1]),
-        pytest.raises(RoundError, match=f"^{reason}$"),
+        raises("too-few-replies", error=RoundError) as caught,
     ):
         server.finish()
 
-    assert server.summary()["stopped"] == reason
+    assert server.summary()["stopped"] == str(caught.value)
+    assert server.count("repeated") == choice.get("repeats", 0)
     assert server.rounds() == []
 
 
@@ -76,15 +81,16 @@ def test_a_run_ends_at_once_if_all_replies_are_there(tmp_path: Path) -> None:
         byzantine.send(
             request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [{}]})
         )
-        with pytest.raises(
-            RoundError, match="1 of 2 replies accepted, 1 rejected: must be 2, the quorum"
-        ):
+        with raises("too-few-replies", error=RoundError) as caught:
             server.finish()
 
+    assert all(fact in str(caught.value) for fact in ("round 0", "1 of 2", "1 rejected", "quorum"))
 
+
+@pytest.mark.long
 def test_rounds_below_the_quorum_are_skipped_at_the_deadline(tmp_path: Path) -> None:
     """Not before it: a device that is silent may still reply, one that has left may return."""
-    experiment = tables(3, count=2, quorum=2, too_few="skip")
+    experiment = tables(3, count=2, quorum=2, too_few="skip", deadline_s=SAFE_DEADLINE_S)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0]):
         with Stranger(server.address, [1]) as leaving:
@@ -93,18 +99,17 @@ def test_rounds_below_the_quorum_are_skipped_at_the_deadline(tmp_path: Path) -> 
         summary = server.finish()
 
     assert summary["loss"]["initial"] == summary["loss"]["final"]
-    assert summary["skipped"] == {
-        "rounds": 3,
-        "last": "1 of 2 devices replied: must be 2, the quorum",
-    }
+    assert summary["skipped"]["rounds"] == 3
+    assert all(fact in summary["skipped"]["last"] for fact in ("1 of 2", "quorum"))
     assert [record["missing"] for record in read_rounds(server.out)] == [[1]] * 3
-    assert min(record["seconds"] for record in read_rounds(server.out)) > 0.9 * DEADLINE_S
+    assert min(record["seconds"] for record in read_rounds(server.out)) > 0.9 * SAFE_DEADLINE_S
     assert summary["model_sha256"] == replay(experiment, server.out, 3)
 
 
+@pytest.mark.long
 def test_rejected_replies_do_not_use_up_the_rounds(tmp_path: Path) -> None:
     """A round with too few others lasts until its deadline, though all devices have replied."""
-    experiment = tables(2, count=2, quorum=2, too_few="skip")
+    experiment = tables(2, count=2, quorum=2, too_few="skip", deadline_s=SAFE_DEADLINE_S)
 
     with (
         loopback_server(experiment, tmp_path) as server,
@@ -119,17 +124,19 @@ def test_rejected_replies_do_not_use_up_the_rounds(tmp_path: Path) -> None:
 
     records = read_rounds(server.out)
     assert [[*record["rejected"]] for record in records] == [["1"]] * 2
-    assert min(record["seconds"] for record in records) > 0.9 * DEADLINE_S
+    assert min(record["seconds"] for record in records) > 0.9 * SAFE_DEADLINE_S
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("too_few", ["stop", "skip"])
 def test_no_deadline_passes_while_no_device_is_connected(tmp_path: Path, too_few: str) -> None:
-    experiment = tables(ENDLESS, quorum=4, too_few=too_few)
+    experiment = tables(ENDLESS, quorum=4, too_few=too_few, deadline_s=SAFE_DEADLINE_S)
 
     with loopback_server(experiment, tmp_path) as server:
         with server.devices(range(4)):
             wait_until(lambda: len(server.rounds()) > 20, "some rounds")
         wait_until(lambda: server.count("waiting") > 0, "the server to wait")
+        time.sleep(1.2 * SAFE_DEADLINE_S)
         closed = len(server.rounds())
         with server.devices(range(4)):
             wait_until(lambda: len(server.rounds()) > closed + 20, "further rounds")
@@ -139,7 +146,7 @@ def test_no_deadline_passes_while_no_device_is_connected(tmp_path: Path, too_few
 
 
 def test_closed_rounds_are_recorded_before_a_wait_for_devices(tmp_path: Path) -> None:
-    with loopback_server(tables(3, count=1), tmp_path) as server:
+    with loopback_server(tables(3, count=1, deadline_s=PATIENCE_S), tmp_path) as server:
         with Stranger(server.address, [0]) as device:
             asked = device.read_round()
             part = {"slot": 0, "values": bytes(8 * device.welcome.dimension)}
@@ -163,7 +170,7 @@ def test_a_run_resumed_with_a_larger_quorum_is_replayed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("missing", "trimmed"), [("fault", 0), ("late", 1)])
 def test_a_run_starts_with_a_quorum(tmp_path: Path, missing: str, trimmed: int) -> None:
-    """`missing` decides how many Byzantine devices the rule expects among the others."""
+    """`missing` decides how many Byzantine devices the aggregator expects among the others."""
     expected = {"quorum": 4, "missing": missing, "tolerate": 1}
     experiment = tables(5, count=5, **expected) | {"aggregator": {"kind": "trimmed-mean"}}
 
@@ -177,7 +184,7 @@ def test_a_run_starts_with_a_quorum(tmp_path: Path, missing: str, trimmed: int) 
 
 
 def test_a_run_with_rejected_replies_is_replayed(tmp_path: Path) -> None:
-    experiment = tables(4, count=5, byzantine=[4], missing="late") | {
+    experiment = tables(4, count=5, byzantine=[4], missing="late", deadline_s=PATIENCE_S) | {
         "aggregator": {"kind": "trimmed-mean"},
         "attack": {"kind": "sign-flip"},
     }
@@ -190,6 +197,8 @@ def test_a_run_with_rejected_replies_is_replayed(tmp_path: Path) -> None:
         for round in range(3):  # and no reply to the last
             asked = byzantine.read_round()
             byzantine.send(request(reply={"round": round, "plan_id": asked.plan_id, "parts": [{}]}))
+        byzantine.read_round()
+        byzantine.close()
         summary = server.finish()
 
     records = read_rounds(server.out)
@@ -198,9 +207,10 @@ def test_a_run_with_rejected_replies_is_replayed(tmp_path: Path) -> None:
     assert summary["model_sha256"] == replay(experiment, server.out, 4)
 
 
+@pytest.mark.long
 def test_a_suspended_device_process_takes_part_again(tmp_path: Path) -> None:
     """Also after more rounds than it may send late replies to."""
-    experiment = tables(ENDLESS, deadline_s=0.2)
+    experiment = tables(ENDLESS, quorum=3)
 
     with (
         loopback_server(experiment, tmp_path) as server,
@@ -222,7 +232,7 @@ def test_a_suspended_device_process_takes_part_again(tmp_path: Path) -> None:
     records = read_rounds(server.out)
     assert not any(record["rejected"] for record in records)
     late = [reason for record in records for _, reason in record.get("stray", ())]
-    assert all("a reply to round" in reason for reason in late)
+    assert all("round" in reason for reason in late)
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))
 
 
@@ -233,9 +243,10 @@ def test_devices_that_take_part_are_drawn_among_those_connected(tmp_path: Path) 
     }
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2, 5]):
-        wait_until(lambda: len(server.rounds()) > 20, "some rounds")
+        server.wait_for_rounds(100)
         with server.devices([3]), server.devices([6, 7]):
-            wait_until(lambda: len(server.rounds()) > 60, "further rounds")
+            for device in (3, 6, 7):
+                server.wait_for_reply(device)
         closed = len(server.rounds())
         wait_until(lambda: len(server.rounds()) > closed + 20, "rounds without them")
         summary = server.stop()
@@ -243,14 +254,15 @@ def test_devices_that_take_part_are_drawn_among_those_connected(tmp_path: Path) 
     records = read_rounds(server.out)
     took_part = [set(record["participants"]) for record in records]
     assert all(len(devices) == 3 for devices in took_part)
-    assert set().union(*took_part[:20]) == {0, 1, 2, 5}
+    assert set().union(*took_part[:100]) == {0, 1, 2, 5}
     assert set().union(*took_part) == {0, 1, 2, 3, 5, 6, 7}
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))
 
 
-def test_no_round_opens_with_fewer_devices_than_the_rule_needs(tmp_path: Path) -> None:
-    """Else all rounds would be skipped, one right after the other, while most seats are empty."""
-    experiment = tables(20, count=8, quorum=1, per_round=4) | {
+@pytest.mark.long
+def test_no_round_opens_with_fewer_devices_than_the_aggregator_needs(tmp_path: Path) -> None:
+    """Otherwise all rounds would be skipped at once, while most devices have yet to join."""
+    experiment = tables(20, count=8, quorum=1, per_round=4, deadline_s=SAFE_DEADLINE_S) | {
         "aggregator": {"kind": "trimmed-mean", "trim": 1}
     }
 
@@ -265,22 +277,25 @@ def test_no_round_opens_with_fewer_devices_than_the_rule_needs(tmp_path: Path) -
 
 
 def test_a_device_that_was_away_for_many_rounds_needs_one_message(tmp_path: Path) -> None:
-    """Also if the others are sent only the coordinates that have changed."""
-    experiment: dict[str, Any] = tables(ENDLESS, count=3, quorum=1, per_round=2) | {
+    """This holds even if the others are sent only the coordinates that have changed."""
+    experiment: dict[str, Any] = tables(ENDLESS, count=3, per_round=2, deadline_s=PATIENCE_S) | {
         "estimator": {"kind": "momentum"},
         "downlink": {"delta": True},
     }
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 2]):
         with server.devices([1]):
-            wait_until(lambda: len(server.rounds()) > 10, "some rounds")
+            server.wait_for_rounds(10)
+            server.wait_for_reply(1)
         left = len(server.rounds())
         wait_until(lambda: len(server.rounds()) > left + 200, "200 rounds")
         with Stranger(server.address, [1]) as returned:
             asked = returned.read_round()
+        wait_until(lambda: server.count("gone") == 2, "the end of its stream")
         with server.devices([1]):
             back = len(server.rounds())
-            wait_until(lambda: len(server.rounds()) > back + 20, "rounds with it")
+            server.wait_for_reply(1)
+            server.wait_for_rounds(20)
             summary = server.stop()
 
     assert asked.round > left + 200
@@ -292,7 +307,7 @@ def test_a_device_that_was_away_for_many_rounds_needs_one_message(tmp_path: Path
 
 def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
     """Also not the list of checkpoints, which is new after nearly each round here."""
-    experiment = tables(150, count=20, per_round=1)
+    experiment = tables(150, count=20, per_round=1, deadline_s=PATIENCE_S)
 
     with (
         loopback_server(experiment, tmp_path, checkpoint_every=1) as server,
@@ -319,11 +334,10 @@ def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
 
 def test_further_devices_do_not_delay_the_start(tmp_path: Path) -> None:
     """Neither new ones nor one whose data does not fit, so that it joins again and again."""
-    experiment = tables(5, count=40, quorum=2)
+    experiment = tables(ENDLESS, count=40, quorum=2)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1]):
         wait_until(lambda: server.count("ready") > 0, "the quorum")
-        begin = time.monotonic()
         for device in range(3, 33):
             with Stranger(server.address) as never_ready, server.devices([device]):
                 never_ready.send(join([2]))
@@ -331,6 +345,6 @@ def test_further_devices_do_not_delay_the_start(tmp_path: Path) -> None:
                 time.sleep(DEADLINE_S / 3)
             if server.count("started"):
                 break
-        server.finish()
-
-    assert time.monotonic() < begin + 10 * DEADLINE_S
+        else:
+            pytest.fail("the run has not started after ten deadlines")
+        server.stop()

@@ -21,10 +21,10 @@ pytestmark = pytest.mark.integration
 ENDLESS: dict[str, Any] = SMALL | {"rounds": 10**6, "devices": {"count": 3, "deadline_s": 600.0}}
 
 
-def rounds_with(server: LoopbackServer, out: list[int]) -> int:
+def rounds_with(server: LoopbackServer, excluded: list[int]) -> int:
     """The number of closed rounds in which just these devices were rejected, which lowers f."""
     participation = [record.participation for record in server.rounds()]
-    return sum(sorted(each.rejected) == out and not each.missing for each in participation)
+    return sum(sorted(each.rejected) == excluded and not each.missing for each in participation)
 
 
 def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:
@@ -57,9 +57,11 @@ def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_revoked_device_stays_out_if_it_had_left_and_the_server_restarts(tmp_path: Path) -> None:
+def test_a_revoked_device_stays_excluded_if_it_had_left_and_the_server_restarts(
+    tmp_path: Path,
+) -> None:
     make_keys(keys := tmp_path / "keys", 3)
-    brief = ENDLESS | {"devices": {"count": 3, "deadline_s": 1.0}}  # a round waits for who has left
+    brief = ENDLESS | {"devices": {"count": 3, "deadline_s": 1.0}}  # a round may wait for device 2
 
     for resume in (False, True):
         with loopback_server(brief, tmp_path, keys=keys, resume=resume) as server:
@@ -73,6 +75,7 @@ def test_a_revoked_device_stays_out_if_it_had_left_and_the_server_restarts(tmp_p
             server.stop()
 
 
+@pytest.mark.long
 def test_operators_see_what_expires_and_revoked_watchers_see_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -95,7 +98,7 @@ def test_operators_see_what_expires_and_revoked_watchers_see_nothing(
 
         with pytest.raises(grpc.RpcError) as ended:
             list(statuses)
-        with pytest.raises(WatchError, match="the watcher was revoked on 20"):
+        with pytest.raises(WatchError, match=r"watcher.* revoked on 20"):
             watch(server.address, keys=keys, once=True)
 
     date = time.strftime("%Y-%m-%d", time.gmtime(time.time() + 10 * 86400))

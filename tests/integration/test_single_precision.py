@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 from cluster import PATIENCE_S
+from expected_errors import raises
 from numpy.typing import NDArray
 from parity import compare_engines
-from samples import close_with
+from samples import close_with, initial_state
 
 from comlad.attacks import ATTACKS
-from comlad.engine import device_messages, initial_state, local_group, plan_round
-from comlad.errors import ConfigError
+from comlad.engine import device_messages, plan_round
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._softmax_regression import SoftmaxObjective
@@ -98,7 +98,10 @@ def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", sorted(set(ATTACKS.builtin) - {"crash", "dishonest-majority"}))
 def test_attacks_send_float32(kind: str) -> None:
     experiment = prepared(attack={"kind": kind}, sampling={})
-    group, plan = local_group(experiment), plan_round(experiment, initial_state(experiment))
+    group, plan = (
+        experiment.device_group(),
+        plan_round(experiment.method, initial_state(experiment)),
+    )
 
     payloads, _ = device_messages(group, plan.assignment_for(range(6)), {})
 
@@ -110,15 +113,15 @@ def test_attacks_send_float32(kind: str) -> None:
 def test_the_server_keeps_model_and_momentum_in_float32() -> None:
     experiment = prepared(step={"learning_rate": 0.5, "momentum": 0.9})
     state = initial_state(experiment)
-    plan = plan_round(experiment, state)
-    payloads, _ = device_messages(local_group(experiment), plan.assignment_for(range(6)), {})
+    plan = plan_round(experiment.method, state)
+    payloads, _ = device_messages(experiment.device_group(), plan.assignment_for(range(6)), {})
 
     state, _ = close_with(experiment, plan, state, dict(enumerate(payloads)))  # type: ignore[arg-type]
 
     assert state.model.dtype == state.step_state["momentum"].dtype == np.float32
-    assert plan_round(experiment, state).model is state.model
+    assert plan_round(experiment.method, state).model is state.model
 
 
 def test_rejects_a_float64_model_for_float32_gradients() -> None:
-    with pytest.raises(ConfigError, match=r"\[downlink\] dtype = 'float64': must be float32"):
+    with raises("conflict", "downlink.dtype"):
         prepared(downlink={"dtype": "float64"})

@@ -6,42 +6,45 @@ from typing import Any
 
 import pytest
 from attacked import attacked, peer
-from cluster import wait_until
+from cluster import SAFE_DEADLINE_S, wait_until
 from loopback import loopback_server
 from stranger import Stranger, request
 
 pytestmark = pytest.mark.integration
 
-DEADLINE_S = 0.3
 Q = 20
+# The quorum makes a round wait for every honest device, however slow.
 SLOW: dict[str, Any] = {
     "name": "slow",
     "rounds": 10**6,
-    "devices": {"count": 4, "byzantine": [3], "quorum": 3, "deadline_s": DEADLINE_S},
+    "devices": {"count": 4, "byzantine": [3], "quorum": 3, "deadline_s": 0.2, "repeats": 1000},
     "problem": {"kind": "linear-regression", "dimension": Q},
     "attack": {"kind": "sign-flip"},
     "step": {"learning_rate": 1e-9},
 }
 
 
+@pytest.mark.long
 def test_one_broadcast_waits_for_a_device_that_stops_reading(tmp_path: Path) -> None:
     dimension = 200_000
     tables = SLOW | {
+        "devices": SLOW["devices"] | {"deadline_s": SAFE_DEADLINE_S},
         "problem": {"kind": "quadratic", "dimension": dimension},
         "compressor": {"kind": "random-sparsification", "keep": 0.01},
     }
-    late = "device 3 missed"
     with attacked(tables, tmp_path, "0-2") as target:
         wait_until(lambda: target.server.rounds_closed() > 10, "some rounds")
         before, most, closed = target.memory(), 0, list[dict[str, Any]]()
         with peer(target, "never-reads", 3):
-            wait_until(lambda: target.server.says(late), "a deadline without it")
+            wait_until(
+                lambda: bool(target.server.logged("late", devices=[3])), "a deadline without it"
+            )
             target.rounds()
             while len(closed) < 30:
                 most = max(most, target.memory())
                 closed += target.rounds()
                 time.sleep(0.01)
-            deadlines = target.server.log().count(late)
+            deadlines = len(target.server.logged("late", devices=[3]))
 
     # One old broadcast: its model, its message, and gRPC's copy of that. Not thirty.
     assert most - before < 8 * 8 * dimension

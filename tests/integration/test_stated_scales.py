@@ -1,4 +1,4 @@
-"""Scales that devices state to a server whose own samples are unlike theirs."""
+"""Feature scales that devices report to a server whose own samples differ from theirs."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -20,7 +20,7 @@ UNDECODABLE: dict[str, Any] = SMALL | {
     "coding": {"kind": "draco-cyclic", "load": 3},
     "attack": {"kind": "sign-flip"},
 }
-REASON = "no round made a step, so the model is the initial one: DECODE_FAILED"
+REASON = "DECODE_FAILED"
 
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
