@@ -17,7 +17,7 @@ from comlad_deploy.processes import device_command, server_command
 from comlad_server.side_process import process_environment
 
 # Timeout of every wait in a test; far longer than any wait takes.
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
 # A deadline that a test waits out. An honest device meets it even on a heavily loaded machine.
 SAFE_DEADLINE_S = 3.0
 

@@ -47,7 +47,7 @@ def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
     prepared = prepare(read_experiment(tables | {"rounds": rounds}))
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, prepared.experiment.devices.count, rounds)
-    with Results(out.parent / "replayed", prepared.experiment) as results:
+    with Results(out.parent / "replayed", prepared.experiment, overwrite=True) as results:
         model: str = run_inprocess(prepared, results, participation=participation)["model_sha256"]
     return model
 

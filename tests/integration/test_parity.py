@@ -233,9 +233,9 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
     tables = DM21 | {
         "devices": {"count": 4, "byzantine": [3], "deadline_s": PATIENCE_S},
         "estimator": {"kind": "ef14"},
-        "attack": {"kind": "gaussian"},
+        "attack": {"kind": "sign-flip"},
     }
-    options = ("--attack", "gaussian", "--set", "replaces=message")
+    options = ("--attack", "sign-flip", "--set", "replaces=message")
 
     with (
         loopback_server(tables, tmp_path) as server,
@@ -245,7 +245,7 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
         model = server.finish()["model_sha256"]
 
     for target in ("update", "message"):
-        attack = {"attack": {"kind": "gaussian", "replaces": target}}
+        attack = {"attack": {"kind": "sign-flip", "replaces": target}}
         simulated = run_simulated(prepared(tables | attack), tmp_path / target)
         assert (model == simulated["model_sha256"]) == (target == "message")
 

@@ -63,7 +63,7 @@ BAD_INPUT = {
     "a missing file of arrays": ("problem.arrays='none.npz'", "none.npz"),
     "a string for a number": ("rounds='ten'", "'ten'"),
     "no rounds": ("rounds=0", "rounds"),
-    "an assignment without a value": ("rounds", "--set rounds"),
+    "an assignment without a value": ("rounds", "KEY=VALUE"),
 }
 
 
