@@ -1,6 +1,8 @@
 """A compressed vector, both as numbers and as the bytes that are sent."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -49,6 +51,11 @@ class Payload:
             row.fill(0)
             # Casting during the assignment takes up to four times as long.
             row[self.indices] = self.values.astype(row.dtype, copy=False)
+
+
+def as_rows(matrix: NDArray[Any] | Sequence[NDArray[Any]]) -> list[NDArray[Any]]:
+    """The rows of a matrix. Unlike `list`, this avoids numpy's slow IndexError at the end."""
+    return list(islice(matrix, len(matrix)))
 
 
 def check_indices(indices: Indices, count: int, dimension: int) -> None:

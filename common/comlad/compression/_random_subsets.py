@@ -8,11 +8,12 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._protocol import Draws
-from comlad.compression._sparsity import IndexRows, as_matrix
+from comlad.compression._sparsity import IndexRows
 from comlad.rng import keyed_numbers
 
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
-_SHORT = 256
+_SHORT = 2**8
+_POSITIONS = np.arange(_SHORT)
 # Sorting indices is faster than marking them in a boolean array below this count or fraction of Q.
 _FEW, _FEW_OF_ALL = 512, 1 / 8
 
@@ -21,8 +22,15 @@ def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> IndexRow
     """Draw `count` of `dimension` indices for each device, ascending."""
     if dimension > _SHORT:
         return [_draw_from_many(own.rng, dimension, count) for own in draws]
-    keys = as_matrix([own.rng.random(dimension) for own in draws])
-    indices = keys.argpartition(count - 1)[:, :count].copy()
+    uniforms = np.empty((len(draws), dimension))
+    for row, own in enumerate(draws):
+        own.rng.random(out=uniforms[row])
+    # The uniforms have 53 bits, which leaves 8 for the index. Partitioning these integers is up to
+    # 15 times as fast as argpartition.
+    keys = (uniforms * 2.0**61).astype(np.int64)
+    keys |= _POSITIONS[:dimension]
+    keys.partition(count - 1)
+    indices = keys[:, :count] & _SHORT - 1
     indices.sort()
     return indices
 

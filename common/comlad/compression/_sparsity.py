@@ -4,17 +4,26 @@ Sparsifiers process the vectors of many devices as one batch. Each single-vector
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from itertools import repeat
+from itertools import groupby, repeat
 from math import lgamma, log
+from operator import attrgetter, getitem
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
-from comlad.compression._payload import Buffer, Indices, Message, Payload, check_indices, wrong_size
+from comlad.compression._payload import (
+    Buffer,
+    Indices,
+    Message,
+    Payload,
+    as_rows,
+    check_indices,
+    wrong_size,
+)
 from comlad.compression._protocol import Draws, MaskScope, Sparsifier, is_batched
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import require
@@ -48,23 +57,25 @@ class BaseSparsifier:
         """The factor by which the kept values are multiplied, if any."""
         return None
 
-    def _payloads(
-        self,
-        vectors: Sequence[NDArray[Any]],
-        draws: Sequence[Draws],
-        rows: Iterable[Indices],
-        second: SecondStage | None,
+    def _sparsify(
+        self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws], rows: IndexRows
     ) -> list[Payload]:
-        """Encode the coordinates of each vector that its row of indices selects."""
-        dimension, payloads = len(vectors[0]), []
-        write, scale = FLOAT_TYPES[self.dtype].write, self._scale(dimension)
-        for vector, own, indices in zip(vectors, draws, rows, strict=False):
-            payload = write(vector[indices] * scale if scale else vector[indices], own)
-            payload.indices = indices
-            payloads.append(second(payload, own) if second else payload)
+        """Select, scale and encode each vector's values at its row of indices."""
+        floats, scale = FLOAT_TYPES[self.dtype], self._scale(len(vectors[0]))
+        indices, payloads = as_rows(rows), list[Payload]()
+        # Stacking float32 with float64 vectors would change how their scaled values are rounded.
+        for _, same_type in groupby(map(getitem, vectors, indices), attrgetter("dtype")):
+            matrix, start = as_matrix(list(same_type)), len(payloads)
+            payloads += floats.write_rows(matrix * scale if scale else matrix, draws[start:])
+        for payload, own in zip(payloads, indices, strict=True):
+            payload.indices = own
+        return payloads
+
+    def _with_codes(self, payloads: list[Payload], dimension: int) -> list[Payload]:
+        """Add the Rice codes of the indices, unless the server already knows them."""
         if self.mask_scope == "none":
-            matrix = as_matrix([payload.indices for payload in payloads])
-            for payload, code in zip(payloads, encode_rows(matrix, dimension), strict=True):
+            codes = encode_rows(as_matrix([payload.indices for payload in payloads]), dimension)
+            for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
 
@@ -76,14 +87,11 @@ class BaseSparsifier:
     ) -> list[Payload]:
         floats = FLOAT_TYPES[self.dtype]
         size = floats.size(self.kept_count(dimension))
-        for values, _ in messages:
-            if len(values) != size:
-                raise wrong_size("values", len(values), size)
-        kept = read_all_indices(self, messages, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
-        return [
-            Payload(floats.read(values), values, kept[row], code)
-            for row, (values, code) in enumerate(messages)
-        ]
+        values, codes = zip(*messages, strict=True)
+        for found in set(map(len, values)) - {size}:
+            raise wrong_size("values", found, size)
+        kept = read_all_indices(self, codes, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
+        return list(map(Payload, floats.read_rows(values), values, as_rows(kept), codes))
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return self.read_indices_batch([indices], dimension, [mask])[0]
@@ -137,10 +145,14 @@ class DataIndependentSparsifier(BaseSparsifier):
     ) -> list[Payload]:
         dimension = len(vectors[0])
         if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self, "draw_indices"):
-            # Lazily, because a device must quantize its values before the next device draws.
-            rows = (self.draw_indices(dimension, own) for own in draws)
-            return self._payloads(vectors, draws, rows, second)
-        return self._payloads(vectors, draws, self.draw_indices_batch(dimension, draws), second)
+            payloads = []
+            # A device must finish its random quantization before the next device draws indices.
+            for vector, own in zip(vectors, draws, strict=True):
+                (payload,) = self._sparsify([vector], [own], [self.draw_indices(dimension, own)])
+                payloads.append(second(payload, own) if second else payload)
+        else:
+            payloads = self._sparsify(vectors, draws, self.draw_indices_batch(dimension, draws))
+        return self._with_codes(payloads, dimension)
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         """The indices of the kept coordinates, ascending."""
@@ -152,12 +164,11 @@ class DataIndependentSparsifier(BaseSparsifier):
 
 def read_all_indices(
     sparsifier: Sparsifier,
-    messages: Sequence[Message],
+    codes: Sequence[bytes],
     dimension: int,
     masks: Sequence[Indices | None],
 ) -> IndexRows:
     """Decode and check the indices of each message."""
-    codes = [code for _, code in messages]
     if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
     rows = list(map(sparsifier.read_indices, codes, repeat(dimension), masks))

@@ -78,7 +78,10 @@ class TopK(BaseSparsifier):
         else:
             _, counts = self._chunks(dimension)
             indices = [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
-        return self._payloads(vectors, draws, indices, second)
+        payloads = self._sparsify(vectors, draws, indices)
+        if second is not None:
+            payloads = list(map(second, payloads, draws))
+        return self._with_codes(payloads, dimension)
 
     def read_indices_batch(
         self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]

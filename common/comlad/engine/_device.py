@@ -9,7 +9,6 @@ A slot is the position of a device in its process's group.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import groupby
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -87,25 +86,24 @@ class DeviceGroup:
         batch = TaskBatch(*shared, self.keys, plan.tasks, plan.task_subsets(local.coding))
         return local.minibatches.add_to(batch, local.objective)
 
-    def draws(self, assignment: Assignment, slot: int) -> Draws:
-        """The random draws with which a device compresses; they restart in every call."""
-        key, round = self.keys[slot], assignment.round
-        generator = partial(restart, self._generator, key, Purpose.COMPRESSION, round)
-        return Draws(generator, assignment.mask_key(slot))
+    def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
+        """The random draws with which some devices compress; they restart in every call."""
+        generator, purpose, round = self._generator, Purpose.COMPRESSION, assignment.round
+        return [
+            Draws(partial(restart, generator, self.keys[i], purpose, round), assignment.mask_key(i))
+            for i in slots
+        ]
 
     def compress(self, assignment: Assignment, messages: Sequence[Message]) -> list[Payload | None]:
         """Compress the vectors among the messages of all slots; pass on the others."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
-        slots = [slot for slot, message in enumerate(messages) if _is_vector(message)]
-        for _, same_format in groupby(slots, lambda slot: id(compressors[slot])):
-            group = list(same_format)
-            vectors, draws = (
-                [payloads[i] for i in group],
-                [self.draws(assignment, i) for i in group],
-            )
-            compressed = compress_all(compressors[group[0]], vectors, draws)
-            for slot, payload in zip(group, compressed, strict=True):
+        vectors = [slot for slot, message in enumerate(messages) if _is_vector(message)]
+        for compressor in self.method.possible_compressors:
+            slots = [slot for slot in vectors if compressors[slot] is compressor]
+            draws = self.draws(assignment, slots)
+            compressed = compress_all(compressor, [messages[slot] for slot in slots], draws)
+            for slot, payload in zip(slots, compressed, strict=True):
                 payloads[slot] = payload
         return payloads
 

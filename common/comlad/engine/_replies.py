@@ -5,7 +5,6 @@ Both engines, networked and in-process, deliver every reply here as bytes.
 
 import zlib
 from collections.abc import Sequence
-from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -55,24 +54,23 @@ class Replies:
         The caller must `reject` the devices of the failed replies. An error is a MessageError
         unless a custom compressor has a bug, which must not lose the other devices' replies.
         """
-        errors, expected = dict[int, Exception](), dict[int, tuple[int, Reply]]()
+        errors, pending, seen = dict[int, Exception](), dict[int, Reply](), set[int]()
         for position, (device, values, indices) in enumerate(replies):
             try:
-                if device in self.cohort.missing and device not in expected:
+                if device in self.cohort.missing and device not in seen:
+                    seen.add(device)
                     for hook in self._hooks:
                         indices = hook.received(device, values, indices)  # noqa: PLW2901
-                    expected[device] = position, (device, values, indices)
+                    pending[position] = device, values, indices
                 elif device in self.cohort.ignored:
                     self.cohort.ignored.remove(device)
                 else:
                     raise self.not_expected(device)
             except MessageError as error:
                 errors[position] = error
-                expected.setdefault(device, (position, (device, values, indices)))
-        pending = [each for each in expected.values() if each[0] not in errors]
-        size = max(_BLOCK // self.method.width, 1)
-        for _, same_format in groupby(pending, lambda each: id(self.compressors[each[1][0]])):
-            group = list(same_format)
+        size, compressors = max(_BLOCK // self.method.width, 1), self.compressors
+        for compressor in self.method.possible_compressors:
+            group = [item for item in pending.items() if compressors[item[1][0]] is compressor]
             for start in range(0, len(group), size):
                 errors |= self._decode(dict(group[start : start + size]))
         return dict(sorted(errors.items()))
@@ -94,26 +92,26 @@ class Replies:
 
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
+        devices, values, indices = zip(*replies.values(), strict=True)
         try:
-            payloads = self._read(list(replies.values()))
+            payloads = self._read(devices, list(zip(values, indices, strict=True)))
         except Exception as error:
             if len(replies) == 1:
                 return dict.fromkeys(replies, error)
             found = (self._decode({position: reply}) for position, reply in replies.items())
             return {position: error for each in found for position, error in each.items()}
-        is_summed = self.method.state.is_identified_by_reply
-        for (device, values, _), payload in zip(replies.values(), payloads, strict=True):
-            self.collector.add(device, payload)
-            self.cohort.accept(device)
-            if is_summed:
-                self.checksums[device] = zlib.crc32(values)
+        self.collector.add(devices, payloads)
+        self.cohort.accept(*devices)
+        if self.method.state.is_identified_by_reply:
+            self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
         return {}
 
-    def _read(self, replies: Sequence[Reply]) -> list[Payload]:
-        compressor, width = self.compressors[replies[0][0]], self.method.width
+    def _read(self, devices: Sequence[int], messages: list[tuple[Buffer, bytes]]) -> list[Payload]:
+        compressor, width = self.compressors[devices[0]], self.method.width
         # Indices that follow from a key in the plan are not sent. The server draws them again.
-        masks = [mask_for(compressor, width, self.plan.mask_key(each[0])) for each in replies]
-        payloads = read_all(compressor, [each[1:] for each in replies], width, masks)
+        keys = map(self.plan.mask_key, devices)
+        masks = [mask_for(compressor, width, key) if key else None for key in keys]
+        payloads = read_all(compressor, messages, width, masks)
         values = [payload.values for payload in payloads]
         _require_finite(
             values[0] if len(values) == 1 else np.concatenate(values), self.method.dtype

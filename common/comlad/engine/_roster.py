@@ -71,9 +71,9 @@ class Cohort:
         self.samples: Mapping[int, int] = {}
         self.held_out: Mapping[int, int] = {}
 
-    def accept(self, device: int) -> None:
-        self.missing.remove(device)
-        self.accepted.add(device)
+    def accept(self, *devices: int) -> None:
+        self.missing.difference_update(devices)
+        self.accepted.update(devices)
 
     def reject(self, device: int, reason: str, code: ErrorCode = "invalid-value") -> None:
         self.missing.remove(device)

@@ -101,8 +101,8 @@ class Aggregate(NamedTuple):
 class Collector(Protocol):
     """Stores the vectors of one round as they arrive."""
 
-    def add(self, device: int, payload: Payload) -> None:
-        """Store a payload that has been validated."""
+    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
+        """Store the validated payloads of some devices."""
 
     def take(self, devices: Sequence[int]) -> Any:
         """Hand over the vectors of these devices, in ascending order of id, and forget all."""
@@ -318,8 +318,9 @@ class _Matrix:
         )
         self._matrix: Any = flat.reshape(len(devices), width)
 
-    def add(self, device: int, payload: Payload) -> None:
-        payload.write_to(self._matrix[self._rows[device]])
+    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
+        for device, payload in zip(devices, payloads, strict=True):
+            payload.write_to(self._matrix[self._rows[device]])
 
     def take(self, devices: Sequence[int]) -> Any:
         matrix, self._matrix = self._matrix, None
@@ -336,8 +337,9 @@ class _MaskedMatrix(_Matrix):
         super().__init__(devices, len(columns), dtype)
         self._columns = columns
 
-    def add(self, device: int, payload: Payload) -> None:
-        self._matrix[self._rows[device]] = payload.values
+    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
+        for device, payload in zip(devices, payloads, strict=True):
+            self._matrix[self._rows[device]] = payload.values
 
     def take(self, devices: Sequence[int]) -> Any:
         return super().take(devices), self._columns
@@ -350,14 +352,15 @@ class _Payloads:
         self._shares_indices, self._dtype = shares_indices, dtype
         self._vectors: dict[int, _sparse.SparseVector] = {}
 
-    def add(self, device: int, payload: Payload) -> None:
-        indices: Any = payload.indices
-        values = payload.values
-        if indices is not None and not self._shares_indices:
-            indices = indices.astype(np.int32)
-        if self._dtype is not None and values.itemsize > self._dtype.itemsize:
-            values = values.astype(self._dtype)
-        self._vectors[device] = _sparse.SparseVector(indices, spooled(values))
+    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
+        for device, payload in zip(devices, payloads, strict=True):
+            indices: Any = payload.indices
+            values = payload.values
+            if indices is not None and not self._shares_indices:
+                indices = indices.astype(np.int32)
+            if self._dtype is not None and values.itemsize > self._dtype.itemsize:
+                values = values.astype(self._dtype)
+            self._vectors[device] = _sparse.SparseVector(indices, spooled(values))
 
     def take(self, devices: Sequence[int]) -> Any:
         vectors, self._vectors = self._vectors, {}

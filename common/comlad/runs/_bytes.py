@@ -187,7 +187,7 @@ class ByteCount:
             for layer in self._complete_layers()
             if layer not in self._measured or max(map(len, self._measured[layer])) == 1
         ]
-        return _by_name(layers, self._by_device.tolist())
+        return _by_name(layers, self._by_device[:, : max(layers) + 1].tolist())
 
     def by_stream(self) -> list[dict[str, Any]]:
         """The bytes that the devices of a stream, or of a network interface, share."""
@@ -266,7 +266,7 @@ def alike_streams(
         return [streams]
     groups = defaultdict[Hashable, list[_Stream]](list)
     for stream in streams:
-        groups[tuple([sizes[device] for device in stream])].append(stream)
+        groups[len(stream), itemgetter(*stream)(sizes)].append(stream)
     return list(groups.values())
 
 

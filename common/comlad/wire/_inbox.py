@@ -170,8 +170,11 @@ class Inbox:
                 self._byte_count.add_message(Direction.UP, alike, chunk)
             self._byte_count.add_message(Direction.UP, alike, last, parts=parts)
             senders += product(alike, [part.slot for part in parts])
-        sent = [(stream[slot], payloads[stream[slot]]) for stream, slot in senders]
-        replies = [(i, each.value_bytes, each.index_bytes) for i, each in sent if each]
+        replies = [
+            (device, payload.value_bytes, payload.index_bytes)
+            for stream, slot in senders
+            if (payload := payloads[device := stream[slot]])
+        ]
         for position, error in self.replies.accept_all(replies).items():
             self._reject(*senders[position], error)
 
