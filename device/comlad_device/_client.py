@@ -1,8 +1,9 @@
-"""Client of a device process: joins a run, replies to its rounds, and reconnects."""
+"""The client of a device process: joins a run, replies to its rounds, and reconnects."""
 
 import logging
 import time
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
@@ -61,30 +62,30 @@ _LONG_PAUSE_S, _LOOKAHEAD_S = 0.5, 0.02
 
 
 class _UnknownStateError(Exception):
-    """The server knows of no commitment to an estimator state, which must be fetched anew."""
+    """The server does not recognize a device's state, which must therefore be fetched again."""
 
 
 @dataclass
 class Client:
-    """Computes and sends the messages of the devices in one process until the run ends.
+    """Computes and sends the replies of the devices in one process until the run ends.
 
     Args:
         server: HOST:PORT.
-        devices: Device ids; empty: all that the certificate names.
-        attack: The attack of the Byzantine devices; None: all devices are honest.
-        secrets: Tells an omniscient attacker about the other devices, and which devices are
-            Byzantine in which round. None: with an attack, all devices of this process always are.
+        devices: The device ids (default: all ids in the certificate).
+        attack: The attack of the Byzantine devices; None if all devices are honest.
+        secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
+            round. Without it, all devices of this process always attack.
         target: The point at which the attack applies.
-        keys: Directory with the keys for TLS, read for every connection; None: no TLS.
-        connect_timeout_s: Seconds to wait for a server that cannot be reached; None: no limit.
-        code: Directories with Python files of the experiment.
-        data: The devices' own samples, as for `read_device_samples`; None: the server's.
-        reports: Whether the devices hold out a part of them, and report loss and accuracy on it.
-        keepalive_s: Seconds between pings on an idle connection.
-        state: The directory in which the devices' states outlive this process; None: none. "auto":
-            `default_directory()` until the run is over, if the devices have an optimizer.
-        ledger: That of the devices' own samples; they then join only protected runs.
-        simulates_privacy: Whether they may use these samples in a run with simulated [privacy].
+        keys: The directory with the TLS certificates, reread for every connection.
+        connect_timeout_s: The time to wait for an unreachable server (default: forever).
+        code: Directories that contain the experiment's Python files.
+        data: The path pattern of the devices' local data; None if the server sends the data.
+        reports: If true, devices hold out some samples, and report loss and accuracy on them.
+        keepalive_s: The time between pings on an idle connection.
+        state: The directory that preserves the devices' states across restarts. "auto" uses
+            `default_directory()` until the run ends, and only if the devices have an optimizer.
+        ledger: The privacy ledger of the local data. With it, devices join only protected runs.
+        simulates_privacy: If true, the local data may be used in a run with simulated [privacy].
     """
 
     server: str
@@ -99,32 +100,30 @@ class Client:
     reports: bool = False
     keepalive_s: float = KEEPALIVE_S
     state: Path | Literal["auto"] | None = None
-    _files: StateFiles | None = None
-    _has_loaded: bool = False  # or has tried to, in this run
     ledger: Ledger | None = None
     simulates_privacy: bool = False
+    # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
-    _token: bytes = b""  # of the current stream
-    _datasets: dict[bytes, Arrays] = field(default_factory=dict)  # by SHA-256, the latest only
+    _token: bytes = b""  # identifies the current stream
+    _datasets: dict[bytes, Arrays] = field(default_factory=dict)  # only the latest, by SHA-256
     _own_data: OwnData | None = None
-    _arithmetic: Arithmetic | None = None  # kept, since it takes the time of a gradient
-    _model: ModelCopy | None = None  # with a compressed downlink
+    _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
+    _model: ModelCopy | None = None  # only with a compressed downlink
     _reporter: Reporter | None = None
-    _protected: DeviceGroup | None = None  # kept with its last vectors, which cost nothing again
+    _protected: DeviceGroup | None = None  # caches its last reply, which is free to send again
     _history: StateHistory = field(default_factory=StateHistory)
-    _committed: CommittedStates | None = None  # if audits need the estimator states
+    _files: StateFiles | None = None
+    _has_loaded: bool = False  # true once this run's state files were tried
+    _committed: CommittedStates | None = None  # only if audits need the devices' states
     _hooks: Sequence[DeviceHook] = ()
 
     async def run(self) -> int:
-        """Train until the run is over; returns its number of rounds.
-
-        Waits for a server that cannot be reached, and reconnects when the connection is lost.
+        """Train until the run is over, reconnecting as needed, and return its number of rounds.
 
         Raises:
             ServerRefusedError: The server refused the devices, or its messages are invalid.
             NoServerError: The server could not be reached within `connect_timeout_s`.
-            ConfigError: The keys cannot be read, the directory of the state cannot be used, or the
-                ledger refuses the run or a round.
+            ConfigError: The certificates or state files are unusable, or the ledger refuses.
         """
         try:
             rounds = await self._train_until_over()
@@ -145,43 +144,40 @@ class Client:
                 try:
                     return await self._train(channel, connector)
                 except grpc.aio.AioRpcError as error:
-                    # The other stream may be this host's own, from before it lost link or power.
+                    # The other stream may be this host's own, from before an outage.
                     is_taken = error.code() == grpc.StatusCode.ALREADY_EXISTS
                     if not is_transient(error) and not is_taken:
                         reason = f"{error.code().name}: {error.details()}"
                         raise ServerRefusedError(reason) from error
-                    hint = " (end the other process; if its host is dead, wait)" * is_taken
-                    connector.failed(f"{error.details()}{hint}")
-                except _UnknownStateError as error:
-                    self._history = StateHistory()
-                    connector.failed(str(error), kind=type(error))
-                except ModelMismatchError as error:
+                    hint = " (stop the other process, or wait if its host is down)" * is_taken
+                    connector.failed(f"{error.details()}{hint}", kind=error.code())
+                except (_UnknownStateError, ModelMismatchError) as error:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
 
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
-        """Join the run on a new stream and reply to its rounds; returns their number."""
+        """Join the run on a new stream, reply to its rounds, and return their number."""
         async with TrainStream(channel) as stream:
             await stream.write([encode_join(self.devices)])
             response = parse_response(await stream.read())
             if response.WhichOneof("event") == "finished":  # the run ended without these devices
                 return response.finished.rounds
             decoder, group = await self._join(channel, stream, connector, response)
-            newest: Assignment | None = None  # a round to which the devices have not replied
+            newest: Assignment | None = None  # the round that still needs a reply
             checkpoints: Collection[int] = ()  # the rounds from which the server can resume
             last_reply = time.monotonic()
             while True:
                 match decoder.decode(await stream.read()):
-                    case Assignment() as assignment:  # a Round: the model, and these devices' tasks
-                        newest = assignment
+                    case Assignment() as newest:  # a Round: the model, and these devices' tasks
+                        pass
                     case pb.Checkpoints(rounds=rounds):
                         checkpoints = tuple(rounds)
                     case pb.StateRequest(device_id=device, sha256=digest) if self._committed:
                         state = self._committed.find(device, digest)
                         await stream.write(state_chunks(StateRequest(device, digest), state))
                     case pb.Rejection() as rejection:
-                        _on_rejection(rejection)
+                        self._on_rejection(rejection)
                     case pb.Finished(rounds=count):
                         await stream.wait_closed()  # the server counts the bytes until then
                         return count
@@ -192,17 +188,25 @@ class Client:
                     if await stream.is_read_ahead(_LOOKAHEAD_S):
                         continue  # it may be a newer round, and only the newest one is open
                     now = time.monotonic()
-                assignment, newest, last_reply = newest, None, now
-                asked = group.of_slots(assignment.slots)
-                try:
-                    states = await self._states_before(channel, asked, assignment)
-                except RoundClosedError:
-                    continue
-                await stream.write(self._reply(asked, assignment, states, checkpoints))
-                if self._reporter is not None:
-                    await stream.write(self._reporter.take())
-                    self._reporter.start(assignment)
-                del assignment  # so that the next model can take the memory of this one
+                await self._answer(channel, stream, group, newest, checkpoints)
+                newest, last_reply = None, now  # the next model can now reuse this one's memory
+
+    async def _answer(
+        self,
+        channel: grpc.aio.Channel,
+        stream: TrainStream,
+        group: DeviceGroup,
+        assignment: Assignment,
+        checkpoints: Collection[int],
+    ) -> None:
+        """Send the reply to a round, followed by any finished report."""
+        group = group.of_slots(assignment.slots)
+        with suppress(RoundClosedError):  # it closed while a lost state was being fetched
+            states = await self._states_before(channel, group, assignment)
+            await stream.write(self._reply(group, assignment, states, checkpoints))
+            if self._reporter is not None:
+                await stream.write(self._reporter.take())
+                self._reporter.start(assignment)
 
     async def _join(
         self,
@@ -213,16 +217,11 @@ class Client:
     ) -> tuple[RoundDecoder, DeviceGroup]:
         """Read the response to Join, fetch the dataset, and send Ready."""
         if response.WhichOneof("event") != "welcome":
-            raise MessageError("the stream does not begin with Welcome")
+            raise MessageError("the first message is not a Welcome", key="event", code="unexpected")
         welcome = decode_welcome(response.welcome, self.devices, self.code)
-        check_privacy(
-            welcome,
-            self.attack,
-            has_ledger=self.ledger is not None,
-            simulates=self.simulates_privacy,
-            reports=self.reports,
-        )
-        # These may change in a resumed run; with [privacy] other rounds are another promise.
+        simulates, reports = self.simulates_privacy, self.reports
+        check_privacy(welcome, self.attack, self.ledger, simulates=simulates, reports=reports)
+        # These may change when a run is resumed, but with [privacy] the rounds determine the noise.
         run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
             self._last_welcome, self._history = run, StateHistory()
@@ -234,9 +233,8 @@ class Client:
         self.devices, self._token = welcome.devices, welcome.token
         if welcome.local.optimizer is not None:
             welcome.local.optimizer.load()
-        threadpool_limits(1)  # again, since a plug-in may have loaded another BLAS
-        if self._own_data is None:
-            self._own_data = OwnData(welcome, self.data, self.attack, reports=self.reports)
+        threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
+        self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
         arrays = self._own_data.arrays or await self._fetch_dataset(channel, welcome)
         group = welcome.group(arrays, self.attack, self.secrets, self.target)
         if self.ledger is not None:
@@ -272,12 +270,13 @@ class Client:
                 self._files = StateFiles(self.state, run)
             elif self.state == "auto" and welcome.local.optimizer is not None:
                 self._files = StateFiles(default_directory(), self.server + run)
-        except (OSError, RuntimeError) as error:  # the latter without a home directory
+        except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
             if self.state != "auto":
-                raise ConfigError(f"--state {self.state}: cannot be written ({error})") from error
+                message = f"cannot write to the --state directory {self.state}: {error}"
+                raise ConfigError(message, key="--state", code="unwritable") from error
             warn_of_no_state(error)
         if self._files is not None:
-            logger.info("the devices' state is kept in %s", self._files.directory)
+            logger.info("saving the devices' state in %s", self._files.directory)
             self._history = self._files.load()
 
     def _close_files(self) -> None:
@@ -295,21 +294,16 @@ class Client:
     async def _states_before(
         self, channel: grpc.aio.Channel, group: DeviceGroup, assignment: Assignment
     ) -> DeviceStates:
-        """The states from which the devices compute a round.
-
-        Estimator states that this process lacks, for instance after a restart, are fetched.
-        """
+        """The devices' states before a round. Lost states are fetched from the server."""
         asked = assignment, group.devices, group.method.state
         states, lost = self._history.states_before(*asked)
-        if not lost:
-            return states
         for slot in lost:
-            assert assignment.last_accepted is not None  # else the estimator has no state
+            assert assignment.last_accepted is not None  # only stateful devices can lose a state
             device = group.devices[slot]
-            logger.info("device %d recovers its estimator state from the server", device)
+            logger.info("device %d: fetching its lost estimator state from the server", device)
             state = await fetch_estimator_state(channel, self._token, group, assignment, slot)
             self._history.recover(device, assignment.last_accepted[slot], state)
-        return self._history.states_before(*asked)[0]
+        return self._history.states_before(*asked)[0] if lost else states
 
     def _reply(
         self,
@@ -318,11 +312,11 @@ class Client:
         before: DeviceStates,
         checkpoints: Collection[int],
     ) -> Iterable[bytes]:
-        """Compute the devices' reply from their states before the round; returns its messages."""
+        """Compute the devices' reply, save their new states, and return the encoded messages."""
         payloads, after = device_messages(group, assignment, before)
         if self._files is not None:
             after = self._files.stored(before, after)
-        # Before sending: the server may accept a reply although the write fails here.
+        # Save before sending: the server may accept the reply even if the write fails here.
         asked = assignment, group.devices, group.method.state
         self._history.add(*asked, before, after, checkpoints=checkpoints, payloads=payloads)
         if self._files is not None and after:
@@ -331,9 +325,9 @@ class Client:
             payloads = hook(group.devices, payloads, before, after)
         return reply_messages(assignment, payloads) if any(payloads) else ()
 
-
-def _on_rejection(rejection: pb.Rejection) -> None:
-    round, reason = rejection.round, rejection.reason
-    logger.warning("round %d: %s", round, reason, extra={"round": round, "reason": reason})
-    if rejection.status == Status.ABORTED:
-        raise _UnknownStateError(reason)
+    def _on_rejection(self, rejection: pb.Rejection) -> None:
+        round, reason = rejection.round, rejection.reason
+        logger.warning("round %d: %s", round, reason, extra={"round": round, "reason": reason})
+        if rejection.status == Status.ABORTED:
+            self._history = StateHistory()
+            raise _UnknownStateError(reason)

@@ -1,13 +1,13 @@
 """Differential privacy against the server: secret noise, and a ledger entry for each release.
 
-The server is not trusted here. It chooses the Welcome and each Round, and sees whether the devices
-join and stay. So no refusal may depend on the values of a record; their number is public.
+The server is not trusted here. It chooses the Welcome and every Round, and sees whether the devices
+join and stay. No refusal may therefore depend on a record's values. The record count is public.
 """
 
 import logging
 import os
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, NoReturn
@@ -28,26 +28,22 @@ from comlad_device._ledger import Entry, Ledger
 
 logger = logging.getLogger(__name__)
 
-# Pairs of numbers that are drawn at a time.
+# The number of Box-Muller pairs that are drawn at a time.
 _BLOCK = 4096
 
 
 def check_privacy(
-    welcome: Welcome, attack: object, *, has_ledger: bool, simulates: bool, reports: bool
+    welcome: Welcome, attack: object, ledger: Ledger | None, *, simulates: bool, reports: bool
 ) -> None:
-    """Raise ConfigError unless the run is as private as it says, and as the options demand.
+    """Raise ConfigError unless the run's privacy is sound and matches the device's options.
 
-    Args:
-        welcome: The experiment.
-        attack: That of comlad-byzantine, which protects no data; else None.
-        has_ledger: Whether --ledger is given.
-        simulates: Whether --simulate-privacy is.
-        reports: Whether --report is.
+    `simulates` is --simulate-privacy, and `reports` is --report. An attacker protects no data.
     """
     privacy = welcome.privacy
-    if has_ledger and not (privacy and privacy.is_protected):
+    if ledger is not None and not (privacy and privacy.is_protected):
         found = "has no [privacy]" if privacy is None else "only simulates [privacy]"
-        raise ConfigError(f"--ledger: the server's experiment {found}; nothing is sent")
+        message = f"--ledger requires a protected run, but the server's experiment {found}"
+        raise ConfigError(message, key="--ledger", code="conflict")
     if privacy is None:
         return
     with error_context("the server's experiment:"):
@@ -57,29 +53,25 @@ def check_privacy(
         )
         privacy.check_problem(welcome.problem)
     if reports:
-        raise ConfigError(NO_REPORTS)
-    if has_ledger:
+        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
+    if ledger is not None:
         return
     if attack is None and privacy.is_protected:
-        raise ConfigError("--ledger is missing: [privacy] needs --ledger FILE and --max-epsilon E")
+        message = "this run uses [privacy], which requires --ledger FILE and --max-epsilon E"
+        raise ConfigError(message, key="--ledger", code="missing")
     if attack is None and is_on_devices(welcome.problem) and not simulates:
-        raise ConfigError(f"--simulate-privacy is missing, since [privacy] is {SIMULATED}")
+        message = f"[privacy] is {SIMULATED}; pass --simulate-privacy to join anyway"
+        raise ConfigError(message, key="--simulate-privacy", code="missing")
     logger.warning("privacy: %s", SIMULATED)
 
 
 def protected_group(
     welcome: Welcome, group: DeviceGroup, arrays: Arrays, ledger: Ledger
 ) -> DeviceGroup:
-    """Enter a run in the ledger; returns the group whose only way to its records has secret noise.
-
-    Args:
-        welcome: An experiment that `check_privacy` accepts with a ledger.
-        group: From `welcome.group`.
-        arrays: Its training data.
-        ledger: That of these records.
+    """Enter a run in the ledger, and return a group that reads its records only through noise.
 
     Raises:
-        ConfigError: δ is too large for so many records, or the ledger refuses the run.
+        ConfigError: δ is too large for the number of records, or the ledger refuses the run.
     """
     privacy, rounds = welcome.privacy, welcome.rounds
     assert privacy is not None
@@ -90,7 +82,7 @@ def protected_group(
     now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
     entry = Entry(run, now, privacy.sigma(rounds), privacy.clip, sum(records))
     ledger.join(entry, rounds)
-    spent = f"; {ledger.epsilon:.4g} of {ledger.max_epsilon:g} spent before"
+    spent = f"; {ledger.epsilon:.4g} of {ledger.max_epsilon:g} already spent"
     for line in privacy.describe(rounds, welcome.dimension, welcome.device_count, records, spent):
         logger.info("privacy: %s", line)
     for warning in privacy.warnings():
@@ -102,10 +94,10 @@ def protected_group(
 
 
 def secret_noise(count: int) -> NDArray[np.float64]:
-    """Standard normal numbers from the system's cryptographic generator, by Box and Muller.
+    """Draw standard normal numbers from the system's cryptographic generator (Box-Muller).
 
-    Each is half the sum of four draws: a single one takes so few of all floats that it can be told
-    from the number to which it was added (Holohan and Braghin, arXiv 2107.10138).
+    Each is half the sum of four draws. A single draw can take so few floating-point values that it
+    could be separated from the number it is added to (Holohan and Braghin, arXiv 2107.10138).
     """
     noise = np.empty((2, (count + 1) // 2))
     for start in range(0, noise.shape[1], _BLOCK):
@@ -117,21 +109,17 @@ def secret_noise(count: int) -> NDArray[np.float64]:
     return noise.ravel()[:count] / 2
 
 
+@dataclass(eq=False, repr=False)
 class _ProtectedMechanism:
-    """A `Mechanism` with an objective of its own, which uses none of the server's keys."""
+    """A `Mechanism` that has sole access to the records, and ignores the server's random keys."""
 
-    def __init__(
-        self,
-        group: DeviceGroup,
-        clips: NDArray[np.float64],
-        deviation: float,
-        ledger: Ledger,
-        rounds: int,
-    ) -> None:
-        self._objective, self._devices = group.method.local.objective, frozenset(group.devices)
-        self._clips, self._deviation, self._ledger, self._rounds = clips, deviation, ledger, rounds
-        self._request: object = None  # the last one, and its answer
-        self._vectors: NDArray[Any] = np.empty(0)
+    _group: DeviceGroup
+    _clips: NDArray[np.float64]
+    _noise_std: float
+    _ledger: Ledger
+    _rounds: int
+    _request: object = None  # the last request; repeating its answer costs no privacy
+    _vectors: NDArray[Any] = field(init=False)
 
     def __call__(
         self,
@@ -143,17 +131,19 @@ class _ProtectedMechanism:
     ) -> NDArray[Any]:
         asked = subsets.tolist()
         # One entry covers all devices of the process only if no record is in two vectors.
-        if len(self._devices.intersection(asked)) < len(asked):
-            raise MessageError(f"subsets {asked[:20]}: must be the devices' own, each once")
+        if len({*asked}.intersection(self._group.devices)) < len(asked):
+            reason = f"each device must compute only its own subset, but got subsets {asked[:20]}"
+            raise MessageError(reason, key="tasks", code="unexpected")
         if (request := (round, asked, model.tobytes())) != self._request:
             if self._ledger.spend() == self._rounds + 1:
                 logger.warning(
-                    "privacy: the server asks for more than its %d rounds, as after a restart; the "
-                    "run exceeds its epsilon, and goes on up to --max-epsilon",
+                    "privacy: the server requested more than the planned %d rounds, possibly after "
+                    "a restart; the run exceeds its epsilon and continues up to --max-epsilon",
                     self._rounds,
                 )
-            noise = self._deviation * secret_noise(len(asked) * len(model)).reshape(len(asked), -1)
-            self._vectors = noisy_gradients(self._objective, model, subsets, self._clips, noise)
+            noise = self._noise_std * secret_noise(len(asked) * len(model)).reshape(len(asked), -1)
+            records = self._group.method.local.objective
+            self._vectors = noisy_gradients(records, model, subsets, self._clips, noise)
             self._request = request
         return self._vectors.copy()
 
@@ -173,7 +163,8 @@ class _WithoutRecords(Objective):
         return self._initial(rng)
 
     def gradients(self, model: NDArray[Any], subsets: NDArray[np.intp]) -> NoReturn:
-        raise ConfigError("--ledger: the experiment needs gradients without noise; nothing is sent")
+        self.loss(model)
 
     def loss(self, model: NDArray[np.float64]) -> NoReturn:
-        raise ConfigError("--ledger: the experiment needs a loss without noise; nothing is sent")
+        message = "--ledger forbids losses and gradients without noise, but this run needs them"
+        raise ConfigError(message, key="--ledger", code="conflict")

@@ -33,7 +33,7 @@ from comlad_server._peers import Call, Peers
 from comlad_server._stream import Stream
 from comlad_server.audit_files import DeviceKey, read_findings, read_key, write_audit
 
-# Audits move to a thread if the last one took longer than this.
+# An audit runs in a thread if the previous one took longer than this.
 _LONG_AUDIT_S = 0.005
 
 
@@ -101,7 +101,7 @@ class Audits(ServerHook):
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
     def closed(self, closed: ClosedRound) -> None:
-        """Request the states that the audit needs next, before devices start the next round."""
+        """Request the states that the audit needs, before devices start the next round."""
         self._uploads, self._heard_at = {}, time.monotonic()
         byte_count = closed.opened.byte_count
         for request in self._auditor.audit.wanted():
@@ -182,7 +182,7 @@ class Audits(ServerHook):
         return {device: state for device, state in states.items() if state or not self._is_stopped}
 
     async def _wait_for_uploads(self) -> None:
-        """Wait as long as a slow honest device needs, which first has to finish its next reply."""
+        """Wait long enough for a slow honest device, which must first finish its next reply."""
         connections, deadline_s = self._connections, self._connections.roster.devices.deadline_s
         replies = self._max_bytes / self._method.compressor.max_bytes(self._method.width)
         silence_s, end = 2 * deadline_s, time.monotonic() + (2 + replies) * deadline_s

@@ -1,4 +1,4 @@
-"""The connected device processes of a run: they join, are sent rounds, reply and leave."""
+"""The connected device processes of a run: they join, receive rounds, reply and leave."""
 
 import asyncio
 import time
@@ -20,11 +20,11 @@ from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
 from comlad_server.checkpoints import ServerTotals
 
-# The time limit for sending all devices the end of the run.
+# The time limit for telling all devices that the run is over.
 _FINISH_S = 5.0
 # The first and the longest suspension of a device whose stream was cut off.
 _SUSPENSION_S = 1.0, 60.0
-# How often a device may join within a period; comlad-device waits 0.2 s before it joins again.
+# The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
 
 
@@ -32,10 +32,7 @@ class Connections:
     """The streams of all device processes, and the round that is open on them.
 
     Args:
-        roster: Tells which devices are excluded.
-        totals: Receives the bytes that are sent outside rounds, and the number of strangers, which
-            are peers that were rejected before they joined.
-        observe: Called with events.
+        totals: Counts the bytes sent outside rounds, and the peers rejected before they joined.
         links: Counts the traffic of the network interfaces; None if it is not counted.
     """
 
@@ -54,46 +51,37 @@ class Connections:
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
         self.late = LateDevices(observe)
-        self._totals = totals
-        self._observe = observe
+        self._totals, self._observe, self._links = totals, observe, links
         self._fault_events = FaultEvents(observe)
-        self._links = links
-        self._streams: dict[int, Stream] = {}  # all that have joined, by device
-        self._tokens: dict[bytes, Stream] = {}  # the same, by token
+        self._streams: dict[int, Stream] = {}  # all streams that have joined, by device id
+        self._tokens: dict[bytes, Stream] = {}  # the same streams, by token
         self._stragglers = StragglerPolicy(roster.devices)
-        self._disconnected: set[int] = set()  # devices that the open round awaited, and that left
+        self._disconnected: set[int] = set()  # awaited devices that left during the open round
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._open: OpenRound | None = None
-        self._broadcast_at = 0.0  # when it was sent
-        self._checkpoints = b""  # the message about them; empty: there are none
+        self._broadcast_at = 0.0  # the time at which the open round was sent
+        self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
         self._changed = asyncio.Event()
         self._stop_reason: str | None = None
 
-    # A round goes out, and its replies come in.
-
     def open(self, opened: OpenRound) -> None:
-        """Send a round to the ready streams that take part, and decide which it waits for."""
+        """Send a round to its participants, and decide which replies to wait for."""
         self._open, self._broadcast_at = opened, time.perf_counter()
-        for stream in self._asked(opened):
+        for stream in self._asked():
             self._send_round(stream, opened)
         connected = self.ready_devices.intersection(opened.cohort.missing)
         self.awaited = self._stragglers.awaited(connected, time.monotonic())
         self._disconnected.clear()
 
     def _send_round(self, stream: Stream, opened: OpenRound) -> None:
-        """The stream writes `Broadcast.messages` to gRPC in the background."""
         for hook in self.hooks:
             hook.sending_round(stream.devices)
         stream.rejections.round_sent()
         stream.send_round(opened.broadcast, self._byte_count)
 
     def receive(self, stream: Stream, data: bytes) -> None:
-        """Pass a message that `TrainingService` read from gRPC to the open round's `Inbox`.
-
-        Raises:
-            MessageError: The stream must be cut off.
-        """
+        """Pass a message to the open round; raises MessageError if the stream must be cut off."""
         if self.run_is_over:
             return
         opened, devices = self._open, stream.devices
@@ -101,8 +89,8 @@ class Connections:
             self._byte_count().add_message(Direction.UP, [devices], len(data))
             if stream.rejections.due_replies:  # it may be a reply to a closed round
                 return
-            raise MessageError("no round is open", Status.FAILED_PRECONDITION)
-        # Each chunk of a reply counts, but nothing after it.
+            raise _unexpected("no round is open", Status.FAILED_PRECONDITION)
+        # The last chunk of a reply determines its duration; later messages do not change it.
         if opened.is_measured and not opened.cohort.all_replied(devices):
             opened.reply_seconds[devices] = round(time.perf_counter() - self._broadcast_at, 6)
         self._send_rejections(stream, opened, opened.inbox.receive(devices, data))
@@ -110,131 +98,106 @@ class Connections:
             self._changed.set()
 
     def _send_rejections(self, stream: Stream, opened: OpenRound, rejections: list[bytes]) -> None:
-        """Send the Rejections for a stray message, or for the rejected replies in a message.
-
-        Raises:
-            MessageError: The stream must be cut off.
-        """
+        """Send Rejections; raises MessageError if the stream has caused too many."""
         self._fault_events.observe_new(opened.replies)
         for message in rejections:
             try:
                 stream.send(message)
             except ConnectionError as error:
-                raise MessageError(str(error), Status.RESOURCE_EXHAUSTED) from error
+                raise _unexpected(str(error), Status.RESOURCE_EXHAUSTED) from error
         may_reply_to_older_rounds = stream.rejections.due_replies > 0
         stream.rejections.message_received(len(rejections))
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(stream.devices):
-            reason = "too many stray messages in one round"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
+            raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
 
-    # For TrainingService.
+    # The interface for TrainingService.
 
     def join(self, stream: Stream, *, replace: bool = False) -> None:
         """Register the devices of a new stream.
 
-        Args:
-            stream: The stream.
-            replace: Whether a certificate proves that the devices are its own. Then it replaces an
-                older stream of theirs, whose process has vanished or runs twice.
+        With `replace`, which requires a certificate, it takes over from their older streams.
 
         Raises:
-            MessageError: One of the devices is connected already, suspended, or joins too often;
-                or audits have excluded all.
+            MessageError: A device is already connected, is suspended or joins too often, or all the
+                devices are banned.
         """
         if (refusal := self._refusal(stream)) is not None:
             raise refusal
         now = time.monotonic()
         if (seconds := self._backoff.remaining(stream.backoff_keys, now)) > 0:
-            reason = f"suspended for {seconds:.1f} s, since a stream of the device was cut off"
-            raise MessageError(reason, Status.UNAVAILABLE)
+            reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
+            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
         older = {self._streams[i]: i for i in stream.devices if i in self._streams}
         if older and not replace:
             taken = min(older.values())
-            reason = f"device {taken} is connected already: each process needs ids of its own"
-            raise MessageError(reason, Status.ALREADY_EXISTS)
+            reason = f"device {taken} is already connected; give each process different device ids"
+            raise _unexpected(reason, Status.ALREADY_EXISTS, "device_ids")
         if self._joins.is_exceeded(stream.devices, now):
             self._backoff.suspend(stream.backoff_keys, now)
-            reason = f"joined more than {_MAX_JOINS} times within {_JOIN_PERIOD_S:.0f} s"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED)
+            reason = f"the device joined more than {_MAX_JOINS} times within {_JOIN_PERIOD_S:.0f} s"
+            raise _unexpected(reason, Status.RESOURCE_EXHAUSTED)
         for replaced in older:
-            self._observe({"event": "replaced", "devices": list(replaced.devices)})
+            self._announce("replaced", replaced)
             self._remove(replaced)
             self.awaited -= set(replaced.devices).difference(stream.devices)
-            reason = "a newer connection with the same key took its place"
-            replaced.end(MessageError(reason, Status.ABORTED))
+            reason = "replaced by a newer connection with the same certificate"
+            replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
         self._streams.update(dict.fromkeys(stream.devices, stream))
         self._tokens[stream.token] = stream
         for device in stream.devices:
             self.roster.readmit(device)
 
     def note_arithmetic(self, event: Event) -> None:
-        """Log and record an event of `Fingerprints`, unless it is known from an earlier stream."""
+        """Record the result of a fingerprint comparison, unless an earlier stream had it."""
         differs = event["event"] == "arithmetic_mismatch"
         if self.claims.set_build(event["devices"], event["build"], differs):
             self._observe(event)
 
     def set_ready(self, stream: Stream) -> None:
-        """Send the stream the open round and all later ones."""
+        """Start sending rounds to a stream, beginning with the open round."""
         self.ready.add(stream)
         self.ready_devices.update(stream.devices)
         if self._links is not None:
             self._links.add(stream)
         self._count_traffic([stream], self._totals.setup)
-        self._observe({"event": "ready", "devices": list(stream.devices), "peer": stream.peer})
+        self._announce("ready", stream, peer=stream.peer)
         if self._checkpoints:
             stream.send_checkpoints(self._checkpoints)
         opened = self._open
-        if (
-            opened is not None
-            and stream in self._asked(opened)
-            and not opened.cohort.any_replied(stream.devices)
-        ):
+        if opened and stream in self._asked() and not opened.cohort.any_replied(stream.devices):
             self._send_round(stream, opened)
         self._changed.set()
 
     def receive_report(self, stream: Stream, size: int, metrics: list[ClaimedMetrics]) -> None:
-        """Receive a Report of so many bytes.
-
-        Raises:
-            MessageError: No honest device would send it; the stream must be cut off.
-        """
+        """Receive a Report of `size` bytes; raises MessageError if it is out of order."""
         self._byte_count().add_message(Direction.UP, [stream.devices], size)
         if metrics[0].round <= stream.last_reported:
-            reason = f"a Report on round {metrics[0].round} after one on {stream.last_reported}"
-            raise MessageError(f"{reason}: must be on later rounds")
+            reason = f"the Report for round {metrics[0].round} follows round {stream.last_reported}"
+            raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
         stream.last_reported = metrics[0].round
         if self._open is not None and not self.run_is_over:
             self.claims.add_metrics(metrics, self._open.plan.round)
 
     def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
-        """The stream that a caller with this identity, if any, names by the token of its Welcome.
-
-        Raises:
-            MessageError: There is none, or it has devices that are not the caller's.
-        """
+        """Find a stream by its token; raises MessageError unless it belongs to the caller."""
         if (stream := self._tokens.get(token)) is None:  # it may have ended a moment ago
-            reason = "no stream with this token: must be that in the Welcome of an open stream"
-            raise MessageError(reason, Status.UNAVAILABLE)
+            reason = "no stream with this token is open; use the token from the latest Welcome"
+            raise MessageError(reason, Status.UNAVAILABLE, key="token", code="unknown-name")
         if identity is not None and not all(device in identity for device in stream.devices):
-            reason = f"the token of other devices with the certificate of {identity}"
-            raise MessageError(f"{reason}: must be its own", Status.PERMISSION_DENIED)
+            reason = f"the token is for devices that the certificate of {identity} does not name"
+            raise _unexpected(reason, Status.PERMISSION_DENIED, "token")
         return stream
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
-        """The estimator state of a stream's device at the server, before the round with this plan.
-
-        Raises:
-            MessageError: The device is not the stream's, the plan is not open, or the state was
-                sent for the stream before.
-        """
+        """Return the server's copy of a device's estimator state, or raise MessageError."""
         if self._streams.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
-            raise MessageError(reason, Status.PERMISSION_DENIED)
+            raise _unexpected(reason, Status.PERMISSION_DENIED, "device_id")
         if self._open is None or self._open.plan.plan_id != plan_id:
-            raise MessageError(f"plan {plan_id} is not open", Status.FAILED_PRECONDITION)
+            raise _unexpected(f"plan {plan_id} is not open", Status.FAILED_PRECONDITION, "plan_id")
         if device in stream.recovered:
-            reason = f"the state of device {device} was sent before: must be fetched once a stream"
-            raise MessageError(reason, Status.ALREADY_EXISTS)
+            reason = f"this stream has already fetched the state of device {device}"
+            raise _unexpected(reason, Status.ALREADY_EXISTS, "device_id")
         stream.recovered.add(device)
         self._open.cohort.recovered.add(device)
         event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
@@ -244,13 +207,13 @@ class Connections:
     def charge(
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
-        """Count the bytes of a device's message in a call other than its stream."""
+        """Count the bytes of a message that a device sends or receives outside its stream."""
         part = MessagePart(stream.devices.index(device), payload, size)
         self._byte_count().add_message(direction, [stream.devices], size, parts=[part])
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits for it only in an outage."""
-        if stream.token in self._tokens:  # else the server has removed it
+        if stream.token in self._tokens:  # otherwise the server has already removed it
             self._disconnected |= self.awaited.intersection(stream.devices)
             self.awaited.difference_update(stream.devices)
             if self._stragglers.is_outage(len(self._disconnected)):
@@ -263,7 +226,7 @@ class Connections:
         self._remove(stream)
 
     def _remove(self, stream: Stream) -> None:
-        """Remove a stream; a second time does nothing."""
+        """Remove a stream. This is idempotent."""
         had_joined = self._tokens.pop(stream.token, None) is not None
         for device in stream.devices:
             if self._streams.get(device) is stream:
@@ -273,31 +236,26 @@ class Connections:
             self.ready_devices.difference_update(stream.devices)
             self._count_traffic([stream], self._byte_count())
             if not self.run_is_over:
-                self._observe({"event": "gone", "devices": list(stream.devices)})
+                self._announce("gone", stream)
         elif had_joined and not self.run_is_over:
-            self._observe(
-                {"event": "not_ready", "devices": list(stream.devices), "peer": stream.peer}
-            )
+            self._announce("not_ready", stream, peer=stream.peer)
         stream.close()
         if self._open is not None:
             self._open.inbox.leave(stream.devices)
         self._changed.set()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
-        """Remove a stream because of what it sent, and suspend its devices.
-
-        The open round does not wait for them.
-        """
+        """Remove a stream that has violated the protocol, and suspend its devices."""
         self._backoff.suspend(stream.backoff_keys, time.monotonic())
-        self._observe({"event": "cut_off", "devices": list(stream.devices), "reason": reason})
+        self._announce("cut_off", stream, reason=reason)
         if self._open is not None:
             self._open.replies.stray.append((stream.devices[0], reason))
             self._fault_events.observe_new(self._open.replies)
-        self._dismiss(stream)  # now, not when its end is noticed: it must get no further round
+        self._dismiss(stream)  # immediately, so that it receives no further round
 
     def revoke(self, stream: Stream, reason: MessageError) -> None:
         """End a stream whose certificate was revoked; the open round does not wait for it."""
-        self._observe({"event": "revoked", "devices": list(stream.devices), "reason": str(reason)})
+        self._announce("revoked", stream, reason=str(reason))
         self._dismiss(stream)
         stream.end(reason)
 
@@ -306,10 +264,10 @@ class Connections:
         self._totals.strangers += 1
         self._observe({"event": "stranger", "reason": reason})
 
-    # For TrainingRun.
+    # The interface for TrainingRun.
 
     @property
-    def other_devices(self) -> list[int]:
+    def absent_devices(self) -> list[int]:
         """The ids of all devices that are neither ready nor excluded."""
         devices = range(self.roster.devices.count)
         return sorted(set(devices).difference(self.ready_devices, self.roster.excluded))
@@ -329,35 +287,31 @@ class Connections:
         if not all(device in banned for device in stream.devices):
             return None
         reason = f"excluded by an audit: device {first} was {banned[first]}"
-        return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+        return _unexpected(reason, Status.PERMISSION_DENIED)
 
     def send_to_all(self, message: bytes) -> None:
-        """Send a message before the first round on all streams that have got a Welcome."""
+        """Send a message to all streams that have joined, before the first round."""
         for stream in set(self._streams.values()):
             stream.send(message)
 
     def send_checkpoints(self, rounds: Collection[int]) -> None:
-        """Tell all devices with which rounds the run can be resumed.
-
-        Those that take no part in the open round are told with their next one.
-        """
+        """Announce the rounds that have checkpoints; idle devices hear with their next round."""
         self._checkpoints = encode_checkpoints(rounds) if rounds else b""
-        asked = self.ready if self._open is None else self._asked(self._open)
+        asked = self._asked()
         for stream in self.ready:
             stream.send_checkpoints(self._checkpoints, now=stream in asked)
 
     def close(self) -> None:
-        """Receive no replies until the next round."""
+        """Stop accepting replies until the next round opens."""
         self._open = None
 
     def deadline_missed(self, missing: Collection[int]) -> None:
-        """Excuse missing devices from the next rounds, if this round has waited for them."""
+        """Mark the awaited devices that missed the deadline as stragglers."""
         self._stragglers.deadline_missed(self.awaited.intersection(missing), time.monotonic())
 
     def count_traffic(self, byte_count: ByteCount | None = None) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
-        streams = self.ready if self._open is None else self._asked(self._open)
-        self._count_traffic(streams, byte_count or self._byte_count())
+        self._count_traffic(self._asked(), byte_count or self._byte_count())
 
     async def wait_for_change(self) -> None:
         """Wait until a stream joins or leaves, or all awaited devices have replied.
@@ -371,38 +325,41 @@ class Connections:
             raise RoundError(self._stop_reason, code="stopped")
 
     def notify(self) -> None:
-        """Let `wait_for_change` return."""
+        """Wake up `wait_for_change`."""
         self._changed.set()
 
     def stop(self, reason: str) -> None:
-        """Stop the run: `wait_for_change` raises."""
+        """Make `wait_for_change` raise RoundError."""
         self._stop_reason = reason
         self.late.stop()
         self._observe({"event": "stopping", "reason": reason})
         self._changed.set()
 
     def interrupt(self) -> None:
-        """End all streams of a run that can be resumed: devices will connect again."""
-        reason = MessageError("the run was stopped and may be resumed", Status.UNAVAILABLE)
+        """End all streams of a resumable run, so that the devices try to reconnect."""
+        reason = "the run was stopped and may be resumed"
         for stream in set(self._streams.values()):
-            stream.end(reason)
+            stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     async def finish(self, rounds: int) -> None:
-        """Send all devices the end of the run, after so many rounds, and end the streams."""
+        """Send Finished to all devices, and end their streams."""
         message, streams = encode_finished(rounds), set(self._streams.values())
-        self.late.expect(self.other_devices, message)
+        self.late.expect(self.absent_devices, message)
         tasks = [asyncio.create_task(stream.finish(message)) for stream in streams]
         if tasks:
             _, unfinished = await asyncio.wait(tasks, timeout=_FINISH_S)
             for task in unfinished:
                 task.cancel()
 
-    def _asked(self, opened: OpenRound) -> Collection[Stream]:
-        """The ready streams with devices that take part in a round."""
-        if (participants := opened.plan.participants) is None:
+    def _asked(self) -> Collection[Stream]:
+        """The ready streams that have a participant of the open round; all between rounds."""
+        if self._open is None or (participants := self._open.plan.participants) is None:
             return self.ready
         streams = {self._streams[device] for device in participants if device in self._streams}
         return streams & self.ready
+
+    def _announce(self, event: str, stream: Stream, **fields: str) -> None:
+        self._observe({"event": event, "devices": list(stream.devices), **fields})
 
     def _byte_count(self) -> ByteCount:
         """The byte count of the open round, or of the setup."""
@@ -415,3 +372,7 @@ class Connections:
         if self._links is not None:
             for devices, traffic in self._links.count(streams, self.ready.difference(streams)):
                 byte_count.add_link(devices, traffic)
+
+
+def _unexpected(reason: str, status: Status, key: str = "") -> MessageError:
+    return MessageError(reason, status, key=key, code="unexpected")

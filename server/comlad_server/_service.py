@@ -1,4 +1,4 @@
-"""The gRPC service for device processes: passes messages on, and errors back as status codes."""
+"""The gRPC service for devices: forwards their messages, and turns errors into status codes."""
 
 import asyncio
 from collections import Counter
@@ -18,8 +18,8 @@ from comlad.runs import Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
-    DatasetDigest,
     EncodedDataset,
+    ReadyClaims,
     encode_dataset,
     encode_estimator_state,
     encode_scaled_problem,
@@ -39,45 +39,36 @@ from comlad_server._tcp import find_connection
 from comlad_server._tls import device_identity
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
-# How long a stream may take to join, and then to fetch the dataset and be ready.
+# The time limits for sending Join, and then for fetching the dataset and sending Ready.
 _JOIN_S, _READY_S = 20.0, 600.0
-# How many digests of datasets are kept, each with the ids of its subsets.
+# The number of dataset digests that are cached.
 _MAX_DIGESTS = 2**12
 _END: object = grpc.aio.EOF
 
 
 class TrainingService:
-    """TrainingService of proto/comlad/v1/training.proto.
+    """Implements TrainingService from proto/comlad/v1/training.proto."""
 
-    Args:
-        prepared: The experiment, whose training data devices can fetch.
-        connections: The streams of the run.
-        peers: Admits calls.
-    """
-
-    def __init__(
-        self,
-        prepared: Prepared,
-        connections: Connections,
-        peers: Peers,
-    ) -> None:
-        self._prepared = prepared
-        self._connections = connections
-        self._peers = peers
+    def __init__(self, prepared: Prepared, connections: Connections, peers: Peers) -> None:
+        self._prepared, self._connections, self._peers = prepared, connections, peers
         peers.on_revoked = connections.roster.revoke
-        self._weights_by_samples = weights_by_samples(prepared.experiment.problem)
-        self._open_columns = len(open_columns(prepared.experiment.problem))
-        encode_dataset(prepared.data.train)  # raises an error if it cannot be sent
-        # By subsets. With a hash for each join, one process could slow down the server.
-        self._digest = lru_cache(_MAX_DIGESTS)(self._compute_digest)
-        self._streams: Counter[str] = Counter()  # by address of the peer
+        problem = prepared.experiment.problem
+        self._parse_ready = partial(
+            parse_ready,
+            needs_samples=weights_by_samples(problem),
+            columns=len(open_columns(problem)),
+        )
+        encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
+        # Cached: if every join hashed the data, one process could slow down the server.
+        self._digest = lru_cache(_MAX_DIGESTS)(lambda subsets: self._dataset(subsets).digest())
+        self._streams: Counter[str] = Counter()  # by peer address
         self._calls = CallLimit()
         self._fingerprints = Fingerprints(prepared)
-        # Both need memory for a peer before it is known to be honest.
+        # Joins and fetches allocate memory for an untrusted peer, so each peer gets one at a time.
         self._join_lock, self._fetch_lock = PerPeerLock(), PerPeerLock()
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Register the service. Requests of Train stay bytes: their size is checked first."""
+        """Register the service. Train requests stay encoded until their size is checked."""
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Train": grpc.stream_stream_rpc_method_handler(self.train),
             "FetchDataset": grpc.unary_stream_rpc_method_handler(
@@ -91,7 +82,7 @@ class TrainingService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
 
     def announce_scales(self, prepared: Prepared) -> None:
-        """Send the scales to all devices that have joined; later ones find them in Welcome."""
+        """Send the feature scales to the connected devices; later ones get them in Welcome."""
         self._prepared = prepared
         self._connections.send_to_all(encode_scaled_problem(prepared.experiment.problem))
 
@@ -113,7 +104,11 @@ class TrainingService:
         try:
             with self._admitted(context) as call:
                 stream = self._connections.of_token(request.token, call.identity)
-                await self._send(stream, self._announced(stream, request.sha256).chunks, context)
+                subsets = self._prepared.subsets_for(stream.devices)
+                if self._digest(subsets).sha256 != request.sha256:
+                    reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
+                    raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
+                await self._send(stream, self._dataset(subsets).chunks, context)
         except MessageError as error:
             self._connections.reject_stranger(f"{context.peer()}: FetchDataset: {error}")
             await abort(context, error)
@@ -162,21 +157,18 @@ class TrainingService:
         finally:
             reader.cancel()
             self._connections.leave(stream)
-        if reader.cancelled():  # the server ended the stream
-            if stream.end_reason is not None:
-                await abort(context, stream.end_reason)
-            return
-        match reader.exception():
-            case MessageError() as error:
-                await abort(context, error)
-            case Exception() as unexpected:
-                raise unexpected
+        # The reader is cancelled if the server ends the stream.
+        error = stream.end_reason if reader.cancelled() else reader.exception()
+        if isinstance(error, MessageError):
+            await abort(context, error)
+        elif error is not None:
+            raise error
 
     async def _read_join(self, context: _Context, identity: PeerIdentity | None) -> tuple[int, ...]:
-        """Read Join; returns the ids of its devices."""
+        """Read Join, and return its device ids."""
         data = await _read_within(_JOIN_S, context, self._join_lock.of(context.peer()))
         if not isinstance(data, bytes):
-            raise MessageError("a stream that ended before it joined")
+            raise MessageError("the stream ended before sending Join", key="join", code="missing")
         request = parse_request(data, MAX_JOIN_BYTES)
         return parse_join(request, self._prepared.experiment.devices.count, identity)
 
@@ -186,66 +178,49 @@ class TrainingService:
         """Register the stream of these devices and send Welcome."""
         peer = context.peer()
         stream = Stream(devices, context.write, peer)
-        if identity is not None:  # a key that is cut off must not return as its other devices
+        if identity is not None:  # a suspended certificate must not rejoin with other ids
             stream.backoff_keys = (*devices, identity)
-        # The owner of the key may have lost a connection that still seems open here.
+        # The certificate's owner may have lost a connection that still looks open here.
         self._connections.join(stream, replace=identity is not None)
         # The bytes of several streams on one connection cannot be told apart.
-        is_alone = self._streams[peer] == 1
-        stream.tcp = find_connection(peer) if is_alone else None
+        stream.tcp = find_connection(peer) if self._streams[peer] == 1 else None
         digest = self._digest(self._prepared.subsets_for(devices))
         stream.send(encode_welcome(self._prepared, devices, digest, stream.token))
         return stream
 
-    def _announced(self, stream: Stream, sha256: bytes) -> EncodedDataset:
-        """The dataset that was announced to a stream, which must have this digest."""
-        subsets = self._prepared.subsets_for(stream.devices)
-        if self._digest(subsets).sha256 != sha256:
-            reason = f"no dataset with digest {sha256.hex()[:64]} for the devices of this stream"
-            raise MessageError(reason, Status.NOT_FOUND)
+    def _dataset(self, subsets: tuple[int, ...]) -> EncodedDataset:
         return encode_dataset(self._prepared.training_data(subsets))
 
-    def _compute_digest(self, subsets: tuple[int, ...]) -> DatasetDigest:
-        return encode_dataset(self._prepared.training_data(subsets)).digest()
-
     async def _read(self, stream: Stream, context: _Context) -> None:
-        """Pass messages on until the stream ends; one that breaks the rules is cut off."""
-        receive = self._connections.receive
+        """Forward messages until the stream ends; cut it off if it violates the protocol."""
+        connections, every = self._connections, self._prepared.experiment.evaluation.every
+        assert every is not None  # resolved
         try:
-            if isinstance(data := await _read_within(_READY_S, context), bytes):
-                needs_samples = self._weights_by_samples
-                claims = parse_ready(
-                    data,
-                    len(stream.devices),
-                    needs_samples=needs_samples,
-                    columns=self._open_columns,
-                )
-                if event := await self._fingerprints.compare(stream.devices, claims.arithmetic):
-                    self._connections.note_arithmetic(event)
-                is_same = event is not None and event["event"] == "arithmetic_match"
-                for hook in self._connections.hooks:
-                    hook.admit(claims, has_same_arithmetic=is_same)
-                self._connections.claims.set_counts(stream.devices, claims)
-                stream.set_model(claims.model_id)
-                self._connections.set_ready(stream)
-                if claims.held_out:
-                    receive = self._receive_with_reports
+            if not isinstance(data := await _read_within(_READY_S, context), bytes):
+                return
+            claims = self._parse_ready(data, len(stream.devices))
+            await self._admit(stream, claims)
             while (data := await context.read()) is not _END:
-                if not any(hook.receive(stream, data) for hook in self._connections.hooks):
-                    receive(stream, data)
-                del data  # so that it is freed before the next one arrives
+                if claims.held_out and is_report(data):
+                    metrics = parse_report(data, stream.devices, every)
+                    connections.receive_report(stream, len(data), metrics)
+                elif not any(hook.receive(stream, data) for hook in connections.hooks):
+                    connections.receive(stream, data)
+                del data  # so that it is freed before the next message arrives
         except MessageError as error:
-            self._connections.cut_off(stream, str(error))
+            connections.cut_off(stream, str(error))
             raise
 
-    def _receive_with_reports(self, stream: Stream, data: bytes) -> None:
-        if not is_report(data):
-            self._connections.receive(stream, data)
-            return
-        every = self._prepared.experiment.evaluation.every
-        assert every is not None  # resolved
-        metrics = parse_report(data, stream.devices, every)
-        self._connections.receive_report(stream, len(data), metrics)
+    async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
+        """Accept a stream's Ready, unless a hook refuses it."""
+        if event := await self._fingerprints.compare(stream.devices, claims.arithmetic):
+            self._connections.note_arithmetic(event)
+        is_same = event is not None and event["event"] == "arithmetic_match"
+        for hook in self._connections.hooks:
+            hook.admit(claims, has_same_arithmetic=is_same)
+        self._connections.claims.set_counts(stream.devices, claims)
+        stream.set_model(claims.model_id)
+        self._connections.set_ready(stream)
 
     async def _send(
         self,
@@ -254,15 +229,15 @@ class TrainingService:
         context: _Context,
         on_sent: Callable[[bytes, int], object] = lambda *_: None,
     ) -> None:
-        """Send messages with their payload bytes; they are made when the stream's lock is free."""
+        """Send chunks, which are encoded only once the peer's previous fetch has ended."""
         try:
             async with asyncio.timeout(_READY_S), self._fetch_lock.of(stream.peer):
                 for chunk, payload in chunks():
                     await context.write(chunk)
                     on_sent(chunk, payload)
         except TimeoutError as error:
-            reason = f"data that were not read within {_READY_S:.0f} seconds"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED) from error
+            reason = f"the device did not read the data within {_READY_S:.0f} s"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="stopped") from error
         except grpc.aio.BaseError:
             pass  # the peer is gone
 
@@ -270,12 +245,10 @@ class TrainingService:
 async def _read_within(
     seconds: float, context: _Context, lock: AbstractAsyncContextManager[None] | None = None
 ) -> object:
-    """Read the next message of a stream, while holding the lock."""
+    """Read the next message of a stream, optionally while holding a lock."""
     try:
         async with asyncio.timeout(seconds), lock or nullcontext():
             return await context.read()
     except TimeoutError as error:
-        raise MessageError(
-            f"nothing for {seconds:.0f} seconds: must join, fetch the dataset and be ready",
-            Status.FAILED_PRECONDITION,
-        ) from error
+        reason = f"no message for {seconds:.0f} s; a device must send Join and then Ready"
+        raise MessageError(reason, Status.FAILED_PRECONDITION, code="missing") from error

@@ -7,7 +7,7 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from comlad.audit import Auditor
@@ -32,9 +32,6 @@ class TrainingRun:
     """Runs an experiment with the devices that connect.
 
     Args:
-        prepared: The experiment.
-        results: The result files of the run.
-        observe: Called with events.
         links: Counts the traffic of the network interfaces; None if it is not counted.
         transport: A description of the connections' security, for the summary.
         checkpoints: Writes the checkpoints; None if the run has none.
@@ -59,22 +56,18 @@ class TrainingRun:
         max_connections: float = math.inf,
         peers: Peers | None = None,
     ) -> None:
-        self._prepared = prepared
-        self._devices = prepared.experiment.devices
-        self._results = results
-        self._observe = observe
+        self._prepared, self._devices = prepared, prepared.experiment.devices
+        self._results, self._observe, self._resumed = results, observe, resumed
+        self._transport, self._max_connections = transport, max_connections
         # Called with the experiment once the devices have reported their feature statistics.
         self.on_scaled: list[Callable[[Prepared], None]] = []
-        self._transport = transport
-        self._resumed = resumed
         self._weight_warnings: list[str] = []
         self._weighted = 0  # the number of devices that these warnings cover
-        self._max_connections = max_connections
         self._session = Session(prepared, None if resumed is None else resumed.snapshot)
         self._totals = ServerTotals(self._devices.count)
         if resumed is not None:
             self._totals.restore(resumed, results.repeated_rounds)
-        # The last round until it is recorded, with its seconds of waiting and of closing.
+        # The last closed round until it is recorded, and the seconds spent waiting and closing.
         self._closed: tuple[ClosedRound, float, float] | None = None
         self._roster = self._session.roster
         self.connections = Connections(self._roster, self._totals, observe, links)
@@ -94,7 +87,7 @@ class TrainingRun:
         )
 
     async def run(self) -> dict[str, Any]:
-        """Run all rounds and write the summary, even if the run fails, and return it.
+        """Run all rounds, and return the summary. The summary is written even if the run fails.
 
         Raises:
             RoundError: The run ended before its last round.
@@ -123,8 +116,7 @@ class TrainingRun:
             raise
         finally:
             summary = await self._write_results()
-        for warning in summary.get("warnings", ()):
-            self._observe({"event": "warning", "reason": warning})
+        self._warn(summary.get("warnings", ()))
         if session.failure is None or not session.is_resumable:
             await connections.finish(session.state.round)
         else:
@@ -207,12 +199,12 @@ class TrainingRun:
                         if self._session.is_over:
                             return
                         if not connections.ready and roster.shortfall(cohort):
-                            # Without any connected device the deadline is suspended.
+                            # The deadline is suspended while no device is connected.
                             deadline.reschedule(None)
                             await self._wait_for_any_device()
                             deadline.reschedule(loop.time() + devices.deadline_s)
             except TimeoutError:
-                if not deadline.expired():  # an evaluation or the disk has timed out
+                if not deadline.expired():  # the timeout came from an evaluation or the disk
                     raise
                 if missing := sorted(cohort.missing):
                     connections.deadline_missed(missing)
@@ -241,7 +233,7 @@ class TrainingRun:
         quorum, deadline_s = self._devices.quorum or self._devices.count, self._devices.deadline_s
         loop = asyncio.get_running_loop()
         had_quorum, end = False, loop.time() + deadline_s
-        while missing := self.connections.other_devices:
+        while missing := self.connections.absent_devices:
             has_quorum = len(self.connections.ready_devices) >= quorum
             if not has_quorum:
                 self._check_room(len(missing))
@@ -258,7 +250,7 @@ class TrainingRun:
                 end = loop.time() + deadline_s
 
     def _check_room(self, missing: int) -> None:
-        """Raise RoundError if no connection is left for the missing devices."""
+        """Raise RoundError if the connection limit keeps the missing devices out."""
         if len({stream.peer for stream in self.connections.ready}) >= self._max_connections:
             raise RoundError(
                 f"{missing} devices cannot join, because ulimit -n allows only "
@@ -269,8 +261,7 @@ class TrainingRun:
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
         self._prepared = with_stated_scales(self._prepared, self.connections.claims.scales)
-        for warning in self._prepared.data.warnings:
-            self._observe({"event": "warning", "reason": warning})
+        self._warn(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
         write_experiment_file(self._results.directory, self._prepared.experiment)
         for update in self.on_scaled:
@@ -295,9 +286,11 @@ class TrainingRun:
         if known > self._weighted and (weighting := self._roster.weighting(claimed)):
             self._weighted, former = known, self._weight_warnings
             self._weight_warnings = weighting.warnings(self._prepared.experiment.aggregator)
-            for warning in self._weight_warnings:
-                if warning not in former:
-                    self._observe({"event": "warning", "reason": warning})
+            self._warn(warning for warning in self._weight_warnings if warning not in former)
+
+    def _warn(self, warnings: Iterable[str]) -> None:
+        for warning in warnings:
+            self._observe({"event": "warning", "reason": warning})
 
     @property
     def _can_start(self) -> bool:
@@ -309,7 +302,7 @@ class TrainingRun:
         while not self._can_start:
             if len(self._roster.banned) == self._devices.count:
                 raise RoundError("all devices have been banned", code="too-few-replies")
-            self._observe({"event": "waiting", "devices": self.connections.other_devices})
+            self._observe({"event": "waiting", "devices": self.connections.absent_devices})
             await self.connections.wait_for_change()
 
     async def _write_results(self) -> dict[str, Any]:

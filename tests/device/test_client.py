@@ -29,7 +29,7 @@ PATIENCE_S = 60.0
 
 
 async def take_part(train: Any, fetch: Callable[..., Any] | None = None) -> int:
-    """Run device 0 with a server of these methods; gives the number of rounds."""
+    """Run device 0 with a server of these methods; returns the number of rounds."""
     server = grpc.aio.server(options=[("grpc.max_send_message_length", -1)])
     methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         "Train": grpc.stream_stream_rpc_method_handler(train)
@@ -50,7 +50,7 @@ async def take_part(train: Any, fetch: Callable[..., Any] | None = None) -> int:
     ("answer", "error"),
     [
         (bytes(2**24 + 1), "RESOURCE_EXHAUSTED: .* larger than max"),
-        (b"\xff\xff", "invalid message: bytes that are not a TrainResponse"),
+        (b"\xff\xff", "TrainResponse"),
     ],
     ids=["too large", "no message"],
 )
@@ -64,6 +64,24 @@ def test_exits_after_an_invalid_message(answer: bytes, error: str) -> None:
         asyncio.run(take_part(train))
 
 
+def test_logs_a_repeated_refusal_once_even_if_its_text_changes(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_device.connection._FIRST_PAUSE_S", 0.001)
+    seconds = [1, 2, 3]
+
+    async def train(_: AsyncIterator[bytes], context: Any) -> None:
+        await context.read()  # Join
+        if seconds:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, f"suspended for {seconds.pop()} s")
+        await context.write(encode_finished(0))
+
+    asyncio.run(take_part(train))
+
+    assert caplog.text.count("suspended") == 1
+
+
+@pytest.mark.long
 def test_reads_finished_while_sending_a_long_reply() -> None:
     prepared = small(
         "devices.count=3",

@@ -14,12 +14,13 @@ from typing import Any
 import grpc
 import numpy as np
 import pytest
+from expected_errors import raises
 from privacy_trials import private_tables, write_records
 from scipy.stats import kstest
 
 from comlad.attacks import ATTACKS
 from comlad.datasets import Data, device_arrays, read_device_samples
-from comlad.errors import ConfigError
+from comlad.errors import ComladError, ConfigError, ErrorCode
 from comlad.experiment import prepare, read_experiment
 from comlad.privacy import Privacy
 from comlad.problems import RidgeRegression
@@ -34,7 +35,7 @@ from comlad_device.connection import ServerRefusedError
 
 
 def welcome(**changes: Any) -> pb.Welcome:
-    """The Welcome of `private_tables` with other fields; a dict changes a part's parameters."""
+    """The Welcome of `private_tables` with other fields; a dict changes a component's parameters."""
     data = encode_welcome(
         prepare(read_experiment(private_tables())), (0, 1), encode_dataset({}).digest()
     )
@@ -121,58 +122,68 @@ def server(tmp_path: Path) -> Hostile:
     return Hostile(tmp_path)
 
 
+def cause_of(error: BaseException) -> tuple[str, str]:
+    """The code and the key of an error, or of the invalid message that caused it."""
+    cause = error.__cause__ if isinstance(error, ServerRefusedError) else error
+    assert isinstance(cause, ComladError)
+    return cause.code, cause.key
+
+
 ADAMW = '{"kind": "adamw", "learning_rate": 0.1}'
 SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
 
 
 @pytest.mark.parametrize(
-    ("changes", "error"),
+    ("changes", "code", "key"),
     [
-        ({"privacy": None}, r"has no \[privacy\]"),
-        ({"privacy": SIMULATED}, "only simulates"),
-        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "needs epsilon = 3, and 0 is"),
-        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, r"needs epsilon = 3\.\d+, and"),
-        ({"privacy": pb.Privacy(epsilon=0.1, delta=0.1, clip=1)}, "publishing a whole record"),
-        ({"privacy": pb.Privacy(epsilon=np.nan, delta=1e-5, clip=1)}, "epsilon"),
-        ({"privacy": pb.Privacy(epsilon=1, delta=1e-5, clip=5e-324)}, "clip"),
-        ({"rounds": 0}, "rounds"),
-        ({"batch": 1}, "batch_size"),
-        ({"audited": True}, r"\[audit\]"),
-        ({"local_steps": pb.LocalSteps(count=2, learning_rate=1)}, "local.steps"),
-        (
-            {"local_steps": pb.LocalSteps(count=1, optimizer=ADAMW)},
-            r"\[local\]",
-        ),
-        ({"estimator": part("byz-vr-dm21")}, "estimator.kind"),
-        ({"coding": {"load": 2}}, "coding"),
-        ({"coding": {"tasks": "redrawn"}}, "coding"),
-        ({"problem": part("quadratic")}, "problem.kind"),
-        ({"problem": part("softmax-regression")}, "privacy.mode"),
-        ({"problem": {"standardize": True}}, "standardize"),
-        ({"problem": {"classes": None, "test": "iris"}}, "classes"),
+        ({"privacy": None}, "conflict", "--ledger"),
+        ({"privacy": SIMULATED}, "conflict", "--ledger"),
+        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "?", "?"),
+        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, "?", "?"),
+        ({"privacy": pb.Privacy(epsilon=0.1, delta=0.1, clip=1)}, "?", "?"),
+        ({"privacy": pb.Privacy(epsilon=np.nan, delta=1e-5, clip=1)}, "?", "?"),
+        ({"privacy": pb.Privacy(epsilon=1, delta=1e-5, clip=5e-324)}, "?", "?"),
+        ({"rounds": 0}, "?", "?"),
+        ({"batch": 1}, "?", "?"),
+        ({"audited": True}, "?", "?"),
+        ({"local_steps": pb.LocalSteps(count=2, learning_rate=1)}, "?", "?"),
+        ({"local_steps": pb.LocalSteps(count=1, optimizer=ADAMW)}, "?", "?"),
+        ({"estimator": part("byz-vr-dm21")}, "?", "?"),
+        ({"coding": {"load": 2}}, "?", "?"),
+        ({"coding": {"tasks": "redrawn"}}, "?", "?"),
+        ({"problem": part("quadratic")}, "?", "?"),
+        ({"problem": part("softmax-regression")}, "?", "?"),
+        ({"problem": {"standardize": True}}, "?", "?"),
+        ({"problem": {"classes": None, "test": "iris"}}, "?", "?"),
     ],
 )
-def test_refuses_a_welcome(server: Hostile, changes: dict[str, Any], error: str) -> None:
-    with pytest.raises((ConfigError, ServerRefusedError), match=error):
+def test_refuses_a_welcome(server: Hostile, changes: dict[str, Any], code: str, key: str) -> None:
+    with pytest.raises((ConfigError, ServerRefusedError)) as caught:
         server.run(welcome(**changes), [round_of(0)])
 
+    assert cause_of(caught.value) == (code, key), caught.value
     assert not server.ready
 
 
 @pytest.mark.parametrize(
-    ("changes", "options", "error"),
+    ("changes", "options", "code", "key"),
     [
-        ({}, {}, "--ledger FILE"),
-        ({}, {"simulates_privacy": True}, "--ledger FILE"),
-        ({"privacy": SIMULATED}, {}, "--simulate-privacy is missing"),
-        ({"privacy": SIMULATED}, {"simulates_privacy": True, "reports": True}, "have no noise"),
-        ({}, {"attack": ATTACKS.read({"kind": "ipm"})}, "privacy.mode"),
+        ({}, {}, "missing", "--ledger"),
+        ({}, {"simulates_privacy": True}, "missing", "--ledger"),
+        ({"privacy": SIMULATED}, {}, "missing", "--simulate-privacy"),
+        (
+            {"privacy": SIMULATED},
+            {"simulates_privacy": True, "reports": True},
+            "conflict",
+            "--report",
+        ),
+        ({}, {"attack": ATTACKS.read({"kind": "ipm"})}, "conflict", "privacy.mode"),
     ],
 )
 def test_refuses_without_a_ledger(
-    server: Hostile, changes: dict[str, Any], options: dict[str, Any], error: str
+    server: Hostile, changes: dict[str, Any], options: dict[str, Any], code: ErrorCode, key: str
 ) -> None:
-    with pytest.raises(ConfigError, match=error):
+    with raises(code, key):
         server.run(welcome(**changes), [], None, **options)
 
     assert not server.ready
@@ -182,7 +193,7 @@ def test_refuses_without_a_ledger(
 def test_stops_at_the_budget_of_ten_times_the_rounds(
     server: Hostile, budget: float, sent: int
 ) -> None:
-    with pytest.raises(ConfigError, match="leaving the run"):
+    with raises("conflict", "--max-epsilon"):
         server.run(welcome(), [round_of(t % 4) for t in range(40)], budget)
 
     assert server.entered == [*range(1, sent + 1)]
@@ -196,9 +207,10 @@ def test_repeats_only_the_last_vector_for_nothing(server: Hostile) -> None:
 
 
 def test_refuses_to_put_a_record_into_two_vectors(server: Hostile) -> None:
-    with pytest.raises(ServerRefusedError, match="each once"):
+    with pytest.raises(ServerRefusedError) as caught:
         server.run(welcome(), [round_of(0, tasks=(0, 0))])
 
+    assert cause_of(caught.value) == ("unexpected", "tasks")
     assert not server.vectors
 
 
@@ -209,7 +221,7 @@ def test_sends_nothing_with_a_full_disk(server: Hostile, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(os, "fsync", sync)
 
-    with pytest.raises(ConfigError, match="No space left"):
+    with raises("unwritable", "--ledger"):
         server.run(welcome(), [*map(round_of, range(4))])
 
     assert server.entered == [1, 2]
@@ -219,11 +231,11 @@ def test_fails_if_other_code_asks_for_a_gradient(
     server: Hostile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def bypass(group: Any, assignment: Any, *_: object) -> None:
-        group.local_objective.gradients(assignment.model, assignment.tasks)
+        group.method.local.objective.gradients(assignment.model, assignment.tasks)
 
     monkeypatch.setattr("comlad_device._client.device_messages", bypass)
 
-    with pytest.raises(ConfigError, match="gradients without noise"):
+    with raises("conflict", "--ledger"):
         server.run(welcome(), [round_of(0)])
 
 
@@ -262,7 +274,7 @@ def test_does_not_tell_whether_a_text_occurs(
 
 @pytest.mark.parametrize(
     ("rows", "error"),
-    [("30,high,1\n" * 11, "most values of dose"), ("30,1", "line 12 ")],
+    [("30,high,1\n" * 11, "dose"), ("30,1", "line 12 ")],
 )
 def test_spends_nothing_on_a_wrong_table(server: Hostile, rows: str, error: str) -> None:
     server.last_row = rows

@@ -203,6 +203,7 @@ def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
         assert expected in warnings_of(tmp_path, {"data": "my.csv"}, start_from=start)[0]
 
 
+@pytest.mark.long
 def test_a_study_warns_once_until_the_table_is_mended(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,6 +19,7 @@ def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:
         return scraped(address)
 
 
+@pytest.mark.long
 def test_have_what_devices_claim() -> None:
     tracker = StatusTracker(experiment_of(3))
     before = samples_of(tracker)

@@ -1,6 +1,7 @@
 """The "A Little Is Enough" attack."""
 
 from dataclasses import dataclass
+from statistics import NormalDist
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -58,8 +59,6 @@ class ALittleIsEnough:
 
 def largest_z(n: int, f: int) -> float:
     """The z of ALIE for f of n devices; raises ConfigError if there is none."""
-    from statistics import NormalDist  # 1 MB that honest devices need not load
-
     supporters = n // 2 + 1 - f
     if n < 3:
         raise ConfigError(f"ALIE requires at least 3 devices, but there are {n}", key="f")

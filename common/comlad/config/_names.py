@@ -4,6 +4,7 @@ import re
 import sys
 from argparse import ArgumentParser
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,6 @@ def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> Conf
         known: The valid names.
         table: The experiment table that contains the key, if any.
     """
-    from difflib import get_close_matches  # imported on demand to save memory on devices
-
     names, plain = sorted(known), _normalized(name)
     key = name if what in ("key", "option") else "kind"
     spellings = {_normalized(each): each for each in names}

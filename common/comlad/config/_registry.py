@@ -145,7 +145,7 @@ class Registry(Generic[T]):
         return cast("type[T]", component)
 
     def _entry_points(self) -> "dict[str, EntryPoint]":
-        from importlib.metadata import entry_points  # imported on demand: it takes 3 MB
+        from importlib.metadata import entry_points  # slow to import, and rarely needed
 
         return {entry.name: entry for entry in entry_points(group=self.group)}
 

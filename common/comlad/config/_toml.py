@@ -1,5 +1,6 @@
 """Read TOML files, and apply --set options to their tables."""
 
+import tomllib
 from argparse import ArgumentParser
 from collections.abc import Iterable
 from copy import deepcopy
@@ -12,8 +13,6 @@ from comlad.errors import ConfigError
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; raises ConfigError if it cannot be read or parsed."""
-    import tomllib  # imported on demand: an honest device does not need it
-
     try:
         return tomllib.loads(path.read_text("utf-8"))
     except (OSError, UnicodeDecodeError) as error:
@@ -64,8 +63,6 @@ def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict
 
 def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
     """Split `table.key=value` into keys and a value; invalid TOML is read as a string."""
-    import tomllib
-
     path, equals, text = assignment.partition("=")
     keys = tuple(path.strip().split("."))
     require(bool(equals) and all(keys), "--set", assignment, "must have the form TABLE.KEY=VALUE")

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from zipfile import is_zipfile
 
 import numpy as np
 
@@ -32,8 +33,6 @@ def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
 
 def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
     """Return the names of all arrays in an .npz file, and the wanted arrays that it contains."""
-    from zipfile import is_zipfile  # 0.3 MB that most device processes do not need
-
     check_data(Path(source).exists(), source, "the file does not exist", "unreadable")
     # For any other file type, numpy only reports that it would have to load a pickle.
     check_data(is_zipfile(source), source, "the file is not an .npz archive", "unreadable")

@@ -1,6 +1,7 @@
 """Data sources: everything that the key `data` can name."""
 
 from collections.abc import Sequence
+from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
 from pathlib import Path, PurePath
@@ -95,8 +96,6 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
     check_data(not is_idx_file(path), source, "name the directory instead of a single IDX file")
     if not path.is_file():
         check_data(not path.suffix, source, "the file does not exist", "unreadable")
-        from difflib import get_close_matches  # imported late to save memory
-
         hint = "".join(f"did you mean {x!r}? " for x in get_close_matches(path.name, NAMED, n=1))
         choices = f"{hint}give a path or one of {', '.join(sorted(NAMED))}"
         raise data_error(source, f"no such file or dataset; {choices}", "unknown-name")

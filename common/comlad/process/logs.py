@@ -4,6 +4,8 @@ import argparse
 import logging
 import sys
 
+from pythonjsonlogger.json import JsonFormatter
+
 __all__ = ["add_log_options", "report_error", "start_logging"]
 
 
@@ -43,9 +45,6 @@ def report_error(program: str, error: object, form: str) -> None:
 
 
 def _json_formatter() -> logging.Formatter:
-    # Imported only where it is used, to keep device processes small.
-    from pythonjsonlogger.json import JsonFormatter
-
     return JsonFormatter(
         "%(levelname)s %(name)s %(message)s",
         rename_fields={"levelname": "level", "name": "logger"},

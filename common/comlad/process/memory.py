@@ -7,6 +7,7 @@ import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
 import numpy as np
@@ -158,8 +159,6 @@ def _file_of(view: object) -> mmap.mmap | None:
 
 
 def _mapped_file(directory: Path, size: int) -> mmap.mmap:
-    from tempfile import TemporaryFile  # only a server spools
-
     if not hasattr(os, "posix_fallocate"):
         raise OSError("spooling requires Linux")
     with TemporaryFile(dir=directory) as file:

@@ -28,6 +28,7 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_measures_device_processes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--engine", "processes", "--seeds", "1", "--out", str(tmp_path / "out")]
     words += ["--set", "devices.count=3"]
@@ -37,6 +38,7 @@ def test_measures_device_processes(tmp_path: Path, capsys: pytest.CaptureFixture
 
 
 @pytest.mark.usefixtures("one_process")
+@pytest.mark.long
 def test_gives_each_of_several_studies_a_directory(tmp_path: Path) -> None:
     files = [written(tmp_path, name=name) for name in ("a", "b")]
 

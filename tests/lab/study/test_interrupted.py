@@ -49,6 +49,7 @@ def finished(out: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in (out / "runs").glob("*.json")}
 
 
+@pytest.mark.long
 def test_continues_after_it_was_killed(tmp_path: Path) -> None:
     (tmp_path / "gate.py").write_text(GATE)
     study, out = written(tmp_path, AXIS), tmp_path / "out"
@@ -88,6 +89,7 @@ def heeds_ctrl_c() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("heeds_ctrl_c")
+@pytest.mark.long
 def test_ends_with_its_workers_on_a_signal(tmp_path: Path) -> None:
     (tmp_path / "gate.py").write_text(GATE)
     with started(written(tmp_path, AXIS), tmp_path / "out") as process:
@@ -104,6 +106,7 @@ def test_ends_with_its_workers_on_a_signal(tmp_path: Path) -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.long
 def test_servers_and_devices_end_too(tmp_path: Path) -> None:
     study = written(tmp_path, "[experiment.evaluation]\nevery = 1000\n", engine="processes")
     study.write_text(study.read_text().replace("rounds = 4", "rounds = 1_000_000_000"))

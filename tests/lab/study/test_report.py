@@ -143,6 +143,7 @@ def test_refuses_curves_that_runs_do_not_have(tmp_path: Path) -> None:
         written(tmp_path, curves=["los"])
 
 
+@pytest.mark.long
 def test_writes_several_tables(tmp_path: Path) -> None:
     tables = '[[table]]\ntitle = "First"\nvalue = ["accuracy", "seconds"]\n'
     tables += '[[table]]\ntitle = "Second"\nform = "heat map"\nat = "bytes"\n'
@@ -158,6 +159,7 @@ def test_writes_several_tables(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.long
 def test_draws_a_table_as_points(tmp_path: Path) -> None:
     out, _ = written(tmp_path, '[table]\nvalue = ["accuracy", "loss"]\nform = "points"\n', pdf=True)
 
@@ -258,6 +260,7 @@ class TestFinishedRuns:
         lines = (tmp_path / "out" / "table.md").read_text().splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| one", "| other"]
 
+    @pytest.mark.long
     def test_are_all_kept_if_name_and_seed_are_equal(
         self, runs: list[Path], tmp_path: Path
     ) -> None:

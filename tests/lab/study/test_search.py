@@ -42,6 +42,7 @@ def chosen(results: StudyResults) -> dict[str, str]:
     return {label: str(trial) for trial in results.trials for label in trial.chosen_as}
 
 
+@pytest.mark.long
 def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) -> None:
     tables = 'budget = 10\n[axis.rule]\nkrum = { aggregator.kind = "krum" }'
 

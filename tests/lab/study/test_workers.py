@@ -256,6 +256,7 @@ class TestRunner:
         return results
 
 
+@pytest.mark.long
 def test_repeats_a_run_whose_process_died(tmp_path: Path) -> None:
     (tmp_path / "rules.py").write_text(FATAL_ONCE)
     fatal = {**TABLES, "aggregator": {"kind": str(tmp_path / "rules.py:FatalOnce")}}

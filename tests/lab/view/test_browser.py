@@ -30,6 +30,7 @@ Path(__file__).with_suffix(".json").write_bytes(events[-1].removeprefix(b"data: 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("engine", ["processes", "inprocess"])
+@pytest.mark.long
 def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> None:
     browser, out = tmp_path / "browser.py", tmp_path / "out"
     browser.write_text(BROWSER)
@@ -48,6 +49,7 @@ def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> N
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_shows_a_directory_until_it_is_interrupted(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, SMALL)
     run_comlad("run", file, "--engine", "inprocess", "--out", tmp_path / "out" / "first")

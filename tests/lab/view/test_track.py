@@ -88,6 +88,7 @@ def test_writes_a_finished_run(run: Callable[..., Path], calls: Calls) -> None:
 
 
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
+@pytest.mark.long
 def test_writes_every_round_of_a_run_in_progress(
     run: Callable[..., Path], calls: Calls, engine: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

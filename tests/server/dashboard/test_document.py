@@ -205,6 +205,7 @@ def test_fits_on_a_phone(run: RunFiles, browser: Browser) -> None:
         browser.command("Emulation.clearDeviceMetricsOverride")
 
 
+@pytest.mark.long
 def test_follows_a_run_and_stays_after_the_server(run: RunFiles, browser: Browser) -> None:
     with served(run.directory.parent) as url:
         browser.open(url)
@@ -219,6 +220,7 @@ def test_follows_a_run_and_stays_after_the_server(run: RunFiles, browser: Browse
     assert browser.texts("output")[0] == "0.0625"
 
 
+@pytest.mark.long
 def test_follows_a_run_that_another_server_resumes(run: RunFiles, browser: Browser) -> None:
     with served(run.directory.parent) as url:
         browser.open(url)
@@ -253,6 +255,7 @@ def test_compares_runs_in_letters_and_colours(run: RunFiles, browser: Browser) -
         ]
 
 
+@pytest.mark.long
 def test_turns_to_the_next_run_of_a_study(run: RunFiles, browser: Browser) -> None:
     root = run.directory.parent
     with served(root) as url, (run.directory / "rounds.jsonl").open() as file:

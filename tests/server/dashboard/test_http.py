@@ -241,6 +241,7 @@ def test_rejects_malformed_and_endless_requests(server: Server, request_bytes: b
     assert get(server, "/").status == 200
 
 
+@pytest.mark.long
 def test_closes_the_oldest_idle_connection_for_a_new_one(server: Server) -> None:
     with ExitStack() as stack:
         idle = [stack.enter_context(connect(server)) for _ in range(200)]

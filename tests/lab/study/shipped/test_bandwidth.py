@@ -25,6 +25,7 @@ SPARSE = {"kind": "random-sparsification", "keep": 5}
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files = [
         write_experiment_file(tmp_path, TINY),
@@ -50,6 +51,7 @@ def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture
 
 @pytest.mark.integration
 @pytest.mark.skipif(bool(CANNOT), reason=CANNOT)
+@pytest.mark.long
 def test_measures_the_time_on_slow_links(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
