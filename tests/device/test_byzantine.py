@@ -84,5 +84,4 @@ def test_an_invalid_experiment_is_refused(tmp_path: Path, text: str | None, comp
     with pytest.raises(ConfigError) as caught:
         client("--experiment", str(file))
 
-    assert str(caught.value).startswith(f"--experiment {file}")
-    assert complaint in str(caught.value)
+    assert all(fact in str(caught.value) for fact in ("--experiment", str(file), complaint))

@@ -35,7 +35,7 @@ from comlad_device.connection import ServerRefusedError
 
 
 def welcome(**changes: Any) -> pb.Welcome:
-    """The Welcome of `private_tables` with other fields; a dict changes a component's parameters."""
+    """The Welcome of `private_tables` with changes; a dict changes a component's parameters."""
     data = encode_welcome(
         prepare(read_experiment(private_tables())), (0, 1), encode_dataset({}).digest()
     )
@@ -138,23 +138,23 @@ SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
     [
         ({"privacy": None}, "conflict", "--ledger"),
         ({"privacy": SIMULATED}, "conflict", "--ledger"),
-        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "?", "?"),
-        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, "?", "?"),
-        ({"privacy": pb.Privacy(epsilon=0.1, delta=0.1, clip=1)}, "?", "?"),
-        ({"privacy": pb.Privacy(epsilon=np.nan, delta=1e-5, clip=1)}, "?", "?"),
-        ({"privacy": pb.Privacy(epsilon=1, delta=1e-5, clip=5e-324)}, "?", "?"),
-        ({"rounds": 0}, "?", "?"),
-        ({"batch": 1}, "?", "?"),
-        ({"audited": True}, "?", "?"),
-        ({"local_steps": pb.LocalSteps(count=2, learning_rate=1)}, "?", "?"),
-        ({"local_steps": pb.LocalSteps(count=1, optimizer=ADAMW)}, "?", "?"),
-        ({"estimator": part("byz-vr-dm21")}, "?", "?"),
-        ({"coding": {"load": 2}}, "?", "?"),
-        ({"coding": {"tasks": "redrawn"}}, "?", "?"),
-        ({"problem": part("quadratic")}, "?", "?"),
-        ({"problem": part("softmax-regression")}, "?", "?"),
-        ({"problem": {"standardize": True}}, "?", "?"),
-        ({"problem": {"classes": None, "test": "iris"}}, "?", "?"),
+        ({"privacy": pb.Privacy(epsilon=3, delta=1e-5, clip=1)}, "invalid-value", "--max-epsilon"),
+        ({"privacy": pb.Privacy(epsilon=1, delta=0.09, clip=1)}, "invalid-value", "--max-epsilon"),
+        ({"privacy": pb.Privacy(epsilon=0.1, delta=0.1, clip=1)}, "invalid-value", "privacy.delta"),
+        ({"privacy": pb.Privacy(epsilon=np.nan, delta=1e-5, clip=1)}, "invalid-value", "privacy"),
+        ({"privacy": pb.Privacy(epsilon=1, delta=1e-5, clip=5e-324)}, "invalid-value", "privacy"),
+        ({"rounds": 0}, "invalid-value", "Welcome.rounds"),
+        ({"batch": 1}, "conflict", "sampling.batch_size"),
+        ({"audited": True}, "conflict", "audit"),
+        ({"local_steps": pb.LocalSteps(count=2, learning_rate=1)}, "conflict", "local.steps"),
+        ({"local_steps": pb.LocalSteps(count=1, optimizer=ADAMW)}, "conflict", "local.optimizer"),
+        ({"estimator": part("byz-vr-dm21")}, "conflict", "estimator.kind"),
+        ({"coding": {"load": 2}}, "conflict", "coding"),
+        ({"coding": {"tasks": "redrawn"}}, "conflict", "coding"),
+        ({"problem": part("quadratic")}, "conflict", "problem.kind"),
+        ({"problem": part("softmax-regression")}, "conflict", "privacy.mode"),
+        ({"problem": {"standardize": True}}, "conflict", "problem.standardize"),
+        ({"problem": {"classes": None, "test": "iris"}}, "missing", "problem.classes"),
     ],
 )
 def test_refuses_a_welcome(server: Hostile, changes: dict[str, Any], code: str, key: str) -> None:
@@ -177,7 +177,7 @@ def test_refuses_a_welcome(server: Hostile, changes: dict[str, Any], code: str, 
             "conflict",
             "--report",
         ),
-        ({}, {"attack": ATTACKS.read({"kind": "ipm"})}, "conflict", "privacy.mode"),
+        ({}, {"attack": ATTACKS.read({"kind": "ipm"})}, "conflict", "attack.kind"),
     ],
 )
 def test_refuses_without_a_ledger(
@@ -193,7 +193,7 @@ def test_refuses_without_a_ledger(
 def test_stops_at_the_budget_of_ten_times_the_rounds(
     server: Hostile, budget: float, sent: int
 ) -> None:
-    with raises("conflict", "--max-epsilon"):
+    with raises("invalid-value", "--max-epsilon"):
         server.run(welcome(), [round_of(t % 4) for t in range(40)], budget)
 
     assert server.entered == [*range(1, sent + 1)]

@@ -169,7 +169,8 @@ class Verifier:
         compressor, width = self._compressor(case), self._method.width
         mask = mask_for(compressor, width, case.assignment.mask_key(0))
         (payload,) = read_all(compressor, [(case.sent.values, case.sent.indices)], width, [mask])
-        if not np.abs(payload.values).max(initial=0) <= float(np.finfo(self._method.dtype).max):
+        largest = float(np.abs(payload.values).max(initial=0))  # the limit may overflow its type
+        if not largest <= float(np.finfo(self._method.dtype).max):
             raise MessageError("its values are not finite", key="values", code="not-finite")
         return payload
 

@@ -16,6 +16,7 @@ from samples import fresh_rng, small
 
 from comlad.audit import Auditor, Case, SentReply, Verifier, arithmetic_risk
 from comlad.audit._commitments import state_digest
+from comlad.errors import MessageError
 from comlad.experiment import Prepared
 from comlad.session import Session, Simulation
 
@@ -120,6 +121,13 @@ def test_accuses_nobody_in_a_run_that_has_diverged() -> None:
     assert not Verifier(prepared.method).verify(diverged, 0).reason
 
 
+def test_rejects_an_infinite_value_of_a_narrower_type() -> None:
+    case = second_reply(prepared := honest(compressor={"kind": "identity", "dtype": "float32"}))
+
+    with raises("not-finite", "values", MessageError):
+        Verifier(prepared.method).read(with_vector(case, np.full(6, np.inf, np.float32)))
+
+
 def test_binds_a_device_to_its_states() -> None:
     case = second_reply(prepared := honest(estimator={"kind": "momentum"}))
     verify, momentum = Verifier(prepared.method).verify, np.frombuffer(case.sent.values)
@@ -165,9 +173,8 @@ def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None
 
     for state in states:
         sent = other._replace(before=state_digest(state))
-        assert Verifier(prepared.method).verify(replace(case, sent=sent, before=state), 0).reason, (
-            state
-        )
+        forged = replace(case, sent=sent, before=state)
+        assert Verifier(prepared.method).verify(forged, 0).reason, state
 
 
 def test_allows_no_rounding_of_the_model_in_a_state() -> None:
