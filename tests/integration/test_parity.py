@@ -233,9 +233,10 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
     tables = DM21 | {
         "devices": {"count": 4, "byzantine": [3], "deadline_s": PATIENCE_S},
         "estimator": {"kind": "ef14"},
-        "attack": {"kind": "sign-flip"},
+        "aggregator": {"kind": "mean"},
+        "attack": {"kind": "gaussian"},
     }
-    options = ("--attack", "sign-flip", "--set", "replaces=message")
+    options = ("--attack", "gaussian", "--set", "replaces=message")
 
     with (
         loopback_server(tables, tmp_path) as server,
@@ -245,7 +246,7 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
         model = server.finish()["model_sha256"]
 
     for target in ("update", "message"):
-        attack = {"attack": {"kind": "sign-flip", "replaces": target}}
+        attack = {"attack": {"kind": "gaussian", "replaces": target}}
         simulated = run_simulated(prepared(tables | attack), tmp_path / target)
         assert (model == simulated["model_sha256"]) == (target == "message")
 

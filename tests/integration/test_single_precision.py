@@ -123,5 +123,5 @@ def test_the_server_keeps_model_and_momentum_in_float32() -> None:
 
 
 def test_rejects_a_float64_model_for_float32_gradients() -> None:
-    with raises("conflict", "downlink.dtype"):
+    with raises("invalid-value", "downlink.dtype"):
         prepared(downlink={"dtype": "float64"})

@@ -20,7 +20,7 @@ UNDECODABLE: dict[str, Any] = SMALL | {
     "coding": {"kind": "draco-cyclic", "load": 3},
     "attack": {"kind": "sign-flip"},
 }
-REASON = "DECODE_FAILED"
+REASON = "decoding failed"
 
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
