@@ -14,7 +14,7 @@ from comlad.audit import Auditor, Case, KeptReplies, RoundAudit, Verifier, reass
 from comlad.config import error_context, require
 from comlad.engine import ServerState, array_digest, plan_round
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
-from comlad.experiment import Prepared, prepare, read_experiment, read_start
+from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
 from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Session, Simulation
 from comlad_server.audit_files import (
@@ -144,7 +144,7 @@ def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
     stated, coding = case.assignment, prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
     plan = plan_round(prepared.method, ServerState(stated.round, stated.model, sent=sent))
-    if prepared.experiment.reassigns_subsets:
+    if reassigns_subsets(prepared.experiment):
         plan = reassigned(plan, out, prepared.data.copies)
     own = plan.assignment_for([case.device])
     return (

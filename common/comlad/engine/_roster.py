@@ -107,22 +107,16 @@ class Roster:
         devices: The [devices] table.
         seed: The seed from which participants are drawn.
         aggregator: The stage whose limits determine the quorum and f.
-        weighting: Turns sample counts into weights; None if replies are unweighted.
 
     Attributes:
+        weigh: Turns sample counts into weights; None if replies are unweighted.
         samples: The first sample count that each device claimed; empty without weights.
         last_excluded: The devices that were excluded in the last closed round.
     """
 
-    def __init__(
-        self,
-        devices: Devices,
-        seed: int,
-        aggregator: RoundAggregator,
-        weighting: Callable[[Mapping[int, int]], Weighting] | None = None,
-    ) -> None:
-        self.devices, self._seed = devices, seed
-        self._aggregator, self._weighting = aggregator, weighting
+    def __init__(self, devices: Devices, seed: int, aggregator: RoundAggregator) -> None:
+        self.devices, self._seed, self._aggregator = devices, seed, aggregator
+        self.weigh: Callable[[Mapping[int, int]], Weighting] | None = None
         self._exclusions: dict[int, _Exclusion] = {}
         self._open: Cohort | None = None
         self.samples: Mapping[int, int] = {}
@@ -207,10 +201,10 @@ class Roster:
     def weighting(self, claimed: Mapping[int, int] | None = None) -> Weighting | None:
         """The weights of all devices, including new claims; None if there are no weights yet."""
         samples = self._first_samples(claimed or {})
-        return self._weighting(samples) if samples and self._weighting else None
+        return self.weigh(samples) if samples and self.weigh else None
 
     def _first_samples(self, claimed: Mapping[int, int]) -> Mapping[int, int]:
-        return {**claimed, **self.samples} if claimed and self._weighting else self.samples
+        return {**claimed, **self.samples} if claimed and self.weigh else self.samples
 
     def _expected_byzantine(self, counts: "_Counts") -> int:
         devices, (accepted, rejected, _, faulty) = self.devices, counts
@@ -255,9 +249,9 @@ class Roster:
 
     def _weighted(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
         """Tally by weight. F refers to all devices: a missing honest one does not lower it."""
-        assert self._weighting is not None
+        assert self.weigh is not None
         devices, aggregation = self.devices, self._aggregator.aggregation
-        weighting = self._weighting(samples)
+        weighting = self.weigh(samples)
         if reason := weighting.shortfall(aggregation, "[devices] tolerate"):
             return TooFew(reason)
         if cohort.excluded and not isinstance(weighting.tolerate, float):

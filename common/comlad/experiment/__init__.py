@@ -3,6 +3,7 @@
 from comlad.experiment._build import secrets_of
 from comlad.experiment._compatibility import CONFLICTS, Conflict, Setup, check_compatibility
 from comlad.experiment._experiment import Experiment, ExternalAttack
+from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
 from comlad.experiment._prepare import prepare
 from comlad.experiment._prepared import Prepared
@@ -43,6 +44,7 @@ __all__ = [
     "read_experiment",
     "read_experiment_file",
     "read_start",
+    "reassigns_subsets",
     "run_warnings",
     "secrets_of",
     "with_device_data",

@@ -1,16 +1,13 @@
-"""Build the stages of a round from an experiment. This is the only place that connects the two."""
+"""Build the stages of a round from an experiment."""
 
 from functools import partial
 
 import numpy as np
 
-from comlad.audit import COMMITMENT_BYTES, needs_commitments
-from comlad.config import error_context
-from comlad.datasets import is_on_devices
 from comlad.engine import Secrets
-from comlad.errors import ConfigError
 from comlad.estimators import aggregates_messages
 from comlad.experiment._experiment import Experiment
+from comlad.experiment._features.device_data import load_all_data
 from comlad.method import (
     DeviceMethod,
     Method,
@@ -20,8 +17,7 @@ from comlad.method import (
     local_update,
     round_aggregator,
 )
-from comlad.privacy import with_noise
-from comlad.problems import Data, Objective
+from comlad.problems import Objective
 
 
 def build_method(experiment: Experiment, objective: Objective, batch_size: int | None) -> Method:
@@ -36,8 +32,6 @@ def build_method(experiment: Experiment, objective: Objective, batch_size: int |
         batch_size=batch_size,
     )
     device = DeviceMethod(local, estimator, experiment.compressor)
-    if experiment.privacy is not None:
-        device = with_noise(device, experiment.privacy.simulated(experiment.rounds))
 
     optimizer = ServerOptimizer(experiment.step)
     keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
@@ -53,7 +47,6 @@ def build_method(experiment: Experiment, objective: Objective, batch_size: int |
     compressors = device.possible_compressors
     aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
     steps_on_mask = aggregator.uses_shared_mask and optimizer.is_plain
-    commits = experiment.audit is not None and needs_commitments(device.state)
     return Method(
         local=device.local,
         estimator=estimator,
@@ -64,21 +57,9 @@ def build_method(experiment: Experiment, objective: Objective, batch_size: int |
         aggregator=aggregator,
         optimizer=optimizer,
         seed=seed,
-        trailer_bytes=COMMITMENT_BYTES if commits else 0,
     )
 
 
 def secrets_of(experiment: Experiment) -> Secrets:
     """The knowledge that an omniscient attacker has about a run of this experiment."""
-    return Secrets(experiment.seed, experiment.devices, partial(_load_objective, experiment))
-
-
-def _load_objective(experiment: Experiment) -> Objective:
-    if is_on_devices(experiment.problem):
-        message = (
-            'the attack needs the other devices\' data, which [problem] data = "devices" keeps '
-            "private; choose an attack that uses only the device's own data, such as sign-flip"
-        )
-        raise ConfigError(message, key="attack", code="conflict")
-    with error_context("[problem]"):
-        return experiment.problem.objective(Data(experiment.load_data().train))
+    return Secrets(experiment.seed, experiment.devices, partial(load_all_data, experiment))

@@ -4,7 +4,6 @@ import numpy as np
 
 from comlad.compression import chain_stages
 from comlad.config import error_context, replaces_only
-from comlad.datasets import SampleData, is_on_devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Estimator, LocalGradient, ServerContext
 from comlad.experiment._experiment import Experiment
@@ -14,16 +13,9 @@ from comlad.problems import Objective
 def check_custom_components(experiment: Experiment, objective: Objective) -> None:
     """Raise ConfigError if the run would bypass a method or state that a subclass defines."""
     with error_context("[problem]"):
-        problem = experiment.problem
         _require_both(objective, "gradients_at", "gradients")
         if experiment.sampling.batch_size is not None:
             _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch_size")
-        if is_on_devices(problem) and type(problem).load is not SampleData.load:
-            raise ConfigError(
-                f"{type(problem).__name__} overrides load, which is not called with "
-                'data = "devices"; override preprocessed instead',
-                code="conflict",
-            )
     with error_context("[aggregator]"):
         for component in (experiment.aggregator.rule, *experiment.aggregator.before):
             for shortcut in ("column_rule", "column_transform", "aggregate_sparse"):

@@ -85,9 +85,6 @@ class Experiment:
             self.coding.check(devices.count)
         self.check_compatibility()
         self._check_tolerance()
-        if self.audit is not None:
-            with error_context("[audit]"):
-                self.audit.check(devices.participants)
         if isinstance(self.attack, ChecksDevices):
             with error_context("[attack]"):
                 self.attack.check(devices.participants)
@@ -121,14 +118,6 @@ class Experiment:
     def keeps_subsets(self) -> bool:
         """True if device k computes only subset k in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
-
-    @property
-    def reassigns_subsets(self) -> bool:
-        """True if devices keep their subsets and share those of excluded devices."""
-        if self.audit is None or not self.audit.reassign or not self.keeps_subsets:
-            return False
-        # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
-        return not weights_by_samples(self.problem) and self.downlink.permutation != "own"
 
     def adapted_to(self, objective: Objective) -> "Experiment":
         """Drop a preset's batch size if the objective has no samples to draw."""

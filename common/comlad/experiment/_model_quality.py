@@ -9,6 +9,7 @@ from comlad.datasets import listed
 from comlad.engine import byzantine_devices
 from comlad.estimators import ESTIMATE, Vector
 from comlad.experiment._experiment import Experiment
+from comlad.experiment._loaded import Loaded
 from comlad.problems import Data, Objective, PredictingObjective, Pretrained, recalls
 from comlad.runs import Estimates, Metrics, Totals, finite
 
@@ -23,17 +24,11 @@ _MAX_REBOUND = 0.25
 
 
 @np.errstate(over="ignore", invalid="ignore")
-def evaluate_model(
-    experiment: Experiment,
-    objective: Objective,
-    evaluated: Objective,
-    model: Vector,
-    estimates: Estimates | None,
-) -> Metrics:
-    """The metrics of a model on `evaluated`, and the gradient metrics if they are requested."""
-    metrics = dict(evaluated.evaluate(model))
-    if experiment.evaluation.gradients:
-        metrics.update(_gradient_metrics(experiment, objective, model, estimates))
+def evaluate_model(run: Loaded, model: Vector, estimates: Estimates | None) -> Metrics:
+    """The metrics of a model, including the gradient metrics if they are requested."""
+    metrics = dict(run.evaluated.evaluate(model))
+    if run.experiment.evaluation.gradients:
+        metrics.update(_gradient_metrics(run.experiment, run.objective, model, estimates))
     return {name: finite(float(value)) for name, value in metrics.items()}
 
 
@@ -60,21 +55,13 @@ def _gradient_metrics(
     yield "gradient_norm", float(np.sqrt((mean**2).sum()))
 
 
-def diagnose(
-    experiment: Experiment,
-    data: Data,
-    evaluated: Objective,
-    model: Vector,
-    *,
-    initial: Metrics,
-    totals: Totals,
-) -> dict[str, Any]:
+def diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
     """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
-    final = totals.metrics
+    experiment, data, final = run.experiment, run.data, totals.metrics
     start, end = initial.get("loss"), final.get("loss")
     if start is None or end is None:
         return {}
-    recall = _recall(data, evaluated, model)
+    recall = _recall(data, run.evaluated, model)
     warnings = []
     if end > start:
         warnings.append(

@@ -87,7 +87,7 @@ def with_device_data(
         device_source=source,
         reporting=frozenset(reporting),
     )
-    prepared.check_privacy()
+    prepared.check_features()
     return prepared
 
 

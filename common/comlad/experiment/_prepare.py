@@ -1,7 +1,7 @@
 """Load the data of an experiment, validate it, and fill in the defaults that depend on it."""
 
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -22,31 +22,21 @@ from comlad.compression import (
 )
 from comlad.config import error_context, require
 from comlad.datasets import (
-    SampleData,
-    described_encoding,
-    evaluation_data,
-    is_on_devices,
-    open_columns,
-    read_test_samples,
-    with_test_scales,
     without_copies,
 )
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds
 from comlad.experiment._custom_components import check_custom_components
 from comlad.experiment._experiment import Experiment
+from comlad.experiment._features import features_of
+from comlad.experiment._features.device_data import batch_fraction, load_data
 from comlad.experiment._prepared import Prepared
-from comlad.experiment._start import read_start, start_tables, with_scales_of
-from comlad.method import Local, StateLayout
+from comlad.experiment._start import read_start
 from comlad.problems import (
-    Data,
-    Objective,
     Pretrained,
-    Problem,
-    rounding_bound,
 )
 from comlad.rng import Stream, run_generator
-from comlad.steps import DependsOnRounds, Sgd, Step
+from comlad.steps import DependsOnRounds
 
 
 def prepare(experiment: Experiment) -> Prepared:
@@ -55,13 +45,11 @@ def prepare(experiment: Experiment) -> Prepared:
     Raises:
         ConfigError: The data cannot be read, or the experiment does not fit it.
     """
-    if experiment.local.optimizer is not None:
-        experiment.local.optimizer.load()
     with error_context("[problem]"):
         try:
             if isinstance(experiment.problem, Pretrained):
                 experiment = replace(experiment, problem=experiment.problem.pinned())
-            problem, data, shown = _load(experiment)
+            problem, data, shown = load_data(experiment)
             objective = problem.objective(shown)
             experiment = experiment.adapted_to(objective)
             if data.train:
@@ -82,7 +70,7 @@ def prepare(experiment: Experiment) -> Prepared:
         if isinstance(coding, DecodableCoding):
             _check_decodable(coding, compressor, width // objective.dimension)
     with error_context("[sampling]"):
-        share = _batch_fraction(experiment, objective)
+        share = batch_fraction(experiment, objective)
     # No error context: these errors name their tables themselves.
     estimator = experiment.estimator.resolved(_compression_bounds(compressor, width, share))
     step = experiment.step
@@ -95,67 +83,22 @@ def prepare(experiment: Experiment) -> Prepared:
         evaluated = evaluation.objective(problem, distinct, whole, experiment.seed)
     if evaluated is whole:
         evaluation = replace(evaluation, samples="all")
-    if (audit := experiment.audit) is not None:
-        rounding = rounding_bound(objective, experiment.sampling.batch_size)
-        audit = audit.resolved(StateLayout(estimator, experiment.local.optimizer), rounding)
     experiment = replace(
         experiment,
         problem=problem,
         compressor=compressor,
         estimator=estimator,
         step=step,
-        local=_with_learning_rate(experiment.local, step),
         evaluation=evaluation,
-        audit=audit,
-        privacy=experiment.privacy and experiment.privacy.resolved("simulated"),
     )
+    for feature in features_of(experiment):
+        experiment = feature.resolve(experiment, objective)
     check_custom_components(experiment, objective)
     if experiment.start_from is not None:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
     prepared = Prepared(experiment, data, objective, evaluated)
-    prepared.check_privacy()
+    prepared.check_features()
     return prepared
-
-
-def _load(experiment: Experiment) -> tuple[Problem, Data, Data]:
-    """The completed problem, its data, and the data for the server's objective."""
-    problem, count = experiment.problem, experiment.devices.count
-    if not is_on_devices(problem):
-        data = experiment.load_data()
-        return problem, data, data
-    described, data, shown = _load_test(problem, count)
-    if experiment.start_from is not None and open_columns(described):  # reuse that run's scales
-        earlier = start_tables(experiment.start_from).get("problem", {})
-        described, data, shown = _load_test(with_scales_of(described, earlier), count)
-    return cast("Problem", described), data, shown
-
-
-def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]:
-    problem, samples, warnings = read_test_samples(problem)
-    if samples is not None and problem.standardize == "test" and open_columns(problem):
-        problem, of_scales = with_test_scales(problem, samples)
-        warnings += tuple(of_scales)
-    encoding = described_encoding(problem)
-    test = {} if samples is None else problem.encoded(encoding, samples.features, samples.labels)
-    data = Data({}, test, encoding=encoding, warnings=warnings)
-    return problem, data, evaluation_data(problem, encoding, test, count)
-
-
-def _batch_fraction(experiment: Experiment, objective: Objective) -> float | None:
-    """b/m, the fraction of all samples that is drawn in a round; None if m is unknown."""
-    if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
-        return None
-    return experiment.sampling.share(objective)
-
-
-def _with_learning_rate(local: Local, step: Step) -> Local:
-    """Default the local learning rate to that of the server's SGD."""
-    if local.steps == 1 or local.learning_rate or local.optimizer:
-        return local
-    if not isinstance(step, Sgd):
-        message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
-        raise ConfigError(message, key="local.learning_rate", code="missing")
-    return replace(local, learning_rate=step.learning_rate)
 
 
 def _compression_bounds(

@@ -1,34 +1,24 @@
 """The summary of a run: the contents of summary.json."""
 
-from collections.abc import Mapping
 from typing import Any
 
 from comlad.coding import DecodableCoding
 from comlad.engine import ServerState, byzantine_devices
-from comlad.experiment._experiment import Experiment
+from comlad.experiment._loaded import Loaded
 from comlad.experiment._model_quality import diagnose
 from comlad.experiment._toml_tables import write_experiment
 from comlad.method import Method
-from comlad.problems import Data, Objective
 from comlad.runs import FAULTS, Metrics, Totals, metrics_to_json, model_sha256, overhead
 
 
 def summarize(
-    experiment: Experiment,
-    method: Method,
-    data: Data,
-    evaluated: Objective,
-    *,
-    state: ServerState,
-    samples: Mapping[int, int],
-    initial: Metrics,
-    totals: Totals,
+    run: Loaded, method: Method, state: ServerState, initial: Metrics, totals: Totals
 ) -> dict[str, Any]:
-    """The keys of summary.json that do not depend on the engine.
+    """The keys of summary.json that depend on neither the engine nor an optional feature.
 
-    `state` is the server's final state, and `samples` are the counts behind the weights. `initial`
-    holds the metrics of x_0, and is empty if the server cannot evaluate models.
+    `initial` holds the metrics of x_0, and is empty if the server cannot evaluate models.
     """
+    experiment = run.experiment
     result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
     result |= metrics_to_json(totals.metrics) | {"initial": metrics_to_json(initial)}
     if initial:
@@ -36,22 +26,16 @@ def summarize(
         if totals.evaluated < state.round:  # the run ended between two evaluations
             result["evaluated"] = totals.evaluated
         elif state.round >= experiment.rounds:
-            result |= diagnose(
-                experiment, data, evaluated, state.model, initial=initial, totals=totals
-            )
+            result |= diagnose(run, state.model, initial, totals)
     if method.state.is_stateful:
         result["memory"] = _state_size(method)
     # As configured: the server cannot know what a device actually did.
     if not experiment.devices.redraw:
         byzantine = sorted(byzantine_devices(experiment.devices, experiment.seed))
         result["configured_byzantine"] = byzantine
-    if samples:
-        result["weights"] = _weights(experiment, samples)
-    if experiment.privacy is not None:
-        result["privacy"] = experiment.privacy.guarantee(experiment.rounds)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
-    result |= _about_devices(experiment, method, totals)
+    result |= _about_devices(method, totals)
     if isinstance(experiment.coding, DecodableCoding):
         result["decode_failed"] = totals.decode_failed
     result |= {
@@ -70,31 +54,16 @@ def summarize(
     }
 
 
-def _about_devices(experiment: Experiment, method: Method, totals: Totals) -> dict[str, Any]:
-    """The keys about lost states, claims, audits and arithmetic, if they apply."""
+def _about_devices(method: Method, totals: Totals) -> dict[str, Any]:
+    """The keys about lost states, claims and arithmetic, if they apply."""
     result: dict[str, Any] = {}
     if any(totals.recovered) and not method.state.is_recoverable:
         result["lost_states"] = {str(i): times for i, times in enumerate(totals.recovered) if times}
     if any(totals.claimed):
         result["claimed"] = {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim}
-    if experiment.audit is not None:
-        counts = {"replies": totals.audited, "state_bytes": totals.state_bytes}
-        result["audit"] = {**counts, "caught": totals.findings}
     if totals.unlike:
         result["unlike"] = dict(totals.unlike)
     return result
-
-
-def _weights(experiment: Experiment, samples: Mapping[int, int]) -> dict[str, Any]:
-    """The weight of each device, F, and the devices that have or claim too many samples."""
-    weighting = experiment.weighting(samples)
-    return {
-        "by_device": {str(device): weight for device, weight in weighting.weights.items()},
-        "tolerated": weighting.byzantine(),
-        "unprotected": weighting.unprotected(experiment.aggregator),
-        "overstated": sorted(weighting.overstated),
-        "warnings": weighting.warnings(experiment.aggregator),
-    }
 
 
 def _streams(totals: Totals) -> list[dict[str, Any]]:

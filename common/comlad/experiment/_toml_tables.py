@@ -59,6 +59,8 @@ _SETTINGS: dict[str, Any] = {
     "audit": Audit,
     "privacy": Privacy,
 }
+# The tables whose presence turns a feature on.
+_OPTIONAL = ("audit", "privacy")
 _TABLES = (*_SETTINGS, *_COMPONENTS)
 
 
@@ -166,12 +168,11 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         "downlink": write_fields(experiment.downlink),
         "evaluation": write_fields(experiment.evaluation),
     }
+    for name in _OPTIONAL:
+        if (settings := getattr(experiment, name)) is not None:
+            tables[name] = write_fields(settings)
     if experiment.start_from is not None:
         tables["start_from"] = experiment.start_from
-    if experiment.audit is not None:
-        tables["audit"] = write_fields(experiment.audit)
-    if experiment.privacy is not None:
-        tables["privacy"] = write_fields(experiment.privacy)
     if isinstance(experiment.attack, ExternalAttack):
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
@@ -262,12 +263,11 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
         sampling=_read_settings(tables, "sampling"),
         evaluation=_read_settings(tables, "evaluation"),
         local=_read_settings(tables, "local"),
-        audit=_read_settings(tables, "audit") if "audit" in tables else None,
-        privacy=_read_settings(tables, "privacy") if "privacy" in tables else None,
         step=_read_component(tables, "step"),
         start_from=start_from and str(Path(directory or "", start_from).absolute()),
         attack_target=target,
         filled_in=filled_in,
+        **{name: _read_settings(tables, name) for name in _OPTIONAL if name in tables},
     )
 
 

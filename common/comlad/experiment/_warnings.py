@@ -6,27 +6,17 @@ import numpy as np
 
 from comlad.aggregation import (
     AGGREGATORS,
-    AdaptiveRobustClipping,
-    Clipping,
     Context,
-    Mean,
-    MeanOfSenders,
-    NearestNeighborMixing,
 )
 from comlad.attacks import ATTACKS, ReportsNoEffect
-from comlad.coding import DecodableCoding
-from comlad.compression import RandomSparsification, TopK, chain_stages, mask_scope
+from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.datasets import SampleData, weights_by_samples
-from comlad.estimators import Ef14
 from comlad.experiment._experiment import Experiment, ExternalAttack
+from comlad.experiment._features import features_of
+from comlad.experiment._features.local_training import COORDINATE_WISE
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
 from comlad.rng import Stream, run_generator
-from comlad.steps import Sgd
-
-# These drop the outliers of each coordinate. Among sparse vectors, every nonzero is an outlier.
-_COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
-_USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 
 
 def run_warnings(prepared: Prepared) -> list[str]:
@@ -35,10 +25,12 @@ def run_warnings(prepared: Prepared) -> list[str]:
         *experiment_warnings(prepared.experiment),
         *prepared.data.warnings,
         *encoding_warnings(prepared.experiment.start_from, prepared.data.encoding),
-        *_learning_rate_warnings(prepared.experiment),
-        *_local_step_warnings(prepared.experiment),
         *_sparsity_warnings(prepared),
-        *_audit_warnings(prepared),
+        *(
+            line
+            for each in prepared.features
+            for line in each.run_warnings(prepared, prepared.method)
+        ),
     ]
 
 
@@ -48,7 +40,7 @@ def experiment_warnings(experiment: Experiment) -> list[str]:
         *_split_warnings(experiment.problem),
         *_robustness_warnings(experiment),
         *_attack_warnings(experiment),
-        *(experiment.privacy.warnings() if experiment.privacy else ()),
+        *(line for each in features_of(experiment) for line in each.warnings(experiment)),
         *start_warnings(experiment.start_from, experiment.problem, experiment.seed),
     ]
 
@@ -75,10 +67,10 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             "[devices] tolerate is not set and byzantine = 0, so the aggregator assumes f = 0 and "
             "may act like the mean; set devices.tolerate to the number of attackers to withstand"
         )
-    elif weights_by_samples(experiment.problem):  # `Weighting.warnings` covers the aggregator
-        if hasattr(experiment.attack, "aggregator"):
-            yield "[attack] is optimized against the unweighted aggregator, so it may be weak here"
-    elif warning := aggregator.warning(devices.participants, f):
+    # With weights, `Weighting.warnings` covers the aggregator.
+    elif not weights_by_samples(experiment.problem) and (
+        warning := aggregator.warning(devices.participants, f)
+    ):
         yield f"[aggregator] {warning}"
 
 
@@ -92,58 +84,6 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
             yield f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"
 
 
-def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
-    """Compare the server's step with the average of the local models."""
-    local, step = experiment.local, experiment.step
-    if not isinstance(step, Sgd) or (local.steps == 1 and local.optimizer is None):
-        return
-    unit = local.learning_rate or 1.0  # plain local steps divide the model difference by their rate
-    of_senders = isinstance(experiment.aggregator.rule, MeanOfSenders) and _sends_top_k(experiment)
-    factor, most = step.learning_rate / unit, 1.5 if of_senders else 5.0
-    if not 0.05 * (1 - step.momentum) <= factor <= most:
-        effect = "may diverge" if factor > most else "will barely progress"
-        yield (
-            f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} times as "
-            f"far as the local steps, so training {effect}; a rate of {unit:g} averages the models"
-        )
-
-
-def _local_step_warnings(experiment: Experiment) -> Iterator[str]:
-    local, step, aggregator = experiment.local, experiment.step, experiment.aggregator
-    has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
-    estimator, has_steps = experiment.estimator, local.steps > 1 or local.optimizer
-    if has_steps and has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
-        yield (
-            "[estimator] ef14 with local steps and a common mask accumulates the same change in "
-            f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
-        )
-    if local.optimizer is None:
-        return
-    if isinstance(step, Sgd) and step.momentum and (has_mask or is_top_k):
-        yield (
-            f"[step] momentum = {step.momentum} multiplies the learning rate by "
-            f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
-            "because error feedback already acts as momentum"
-        )
-    kind = AGGREGATORS.kind_of(aggregator.rule)
-    remedy = f"use mean-of-senders after clipping, or {_USE_ROUND_ROBIN}"
-    if is_top_k and kind in _COORDINATE_WISE:
-        yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
-    elif is_top_k and any(isinstance(each, NearestNeighborMixing) for each in aggregator.before):
-        yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
-    elif is_top_k and experiment.devices.tolerated and experiment.audit is None:
-        yield (
-            "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
-            f"device sends; add [audit], or {_USE_ROUND_ROBIN}"
-        )
-
-
-def _sends_top_k(experiment: Experiment) -> bool:
-    """Return True if the aggregator receives top-k vectors instead of dense estimates."""
-    is_top_k = isinstance(chain_stages(experiment.compressor)[0], TopK)
-    return is_top_k and not experiment.estimator.state_size.server
-
-
 def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     """Test the aggregator on identical gradients with an independent mask per device."""
     experiment = prepared.experiment
@@ -151,7 +91,7 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     kind = AGGREGATORS.kind_of(experiment.aggregator.rule)
     if not isinstance(first, RandomSparsification) or mask_scope(first) == "round":
         return
-    if kind not in _COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
+    if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
     n, f = experiment.devices.participants, experiment.devices.tolerated_per_round
     rng, width = run_generator(0, Stream.DATA), prepared.method.width
@@ -165,39 +105,4 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
             f"each coordinate, so {kind} discards {1 - share:.0%} of the coordinates as outliers; "
             'increase keep, set compressor.index = "common", or set aggregator.before = '
             '[{ kind = "nnm" }]'
-        )
-
-
-def _audit_warnings(prepared: Prepared) -> Iterator[str]:
-    experiment, aggregator = prepared.experiment, prepared.experiment.aggregator
-    if experiment.audit is None:
-        return
-    clips = any(isinstance(each, AdaptiveRobustClipping | Clipping) for each in aggregator.before)
-    decodes = isinstance(experiment.coding, DecodableCoding)
-    if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
-        yield (
-            "[audit] with an unclipped mean: one update with a large norm can ruin the model "
-            'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
-        )
-    if experiment.keeps_subsets and not (experiment.reassigns_subsets or prepared.data.copies):
-        yield (
-            "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
-            'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
-            'downlink.permutation = "own"'
-        )
-    if experiment.local.optimizer is not None:
-        vectors = experiment.device_state.vectors - len(experiment.estimator.replicated)
-        state = vectors * prepared.method.width * prepared.method.dtype.itemsize
-        rounds, participants = experiment.rounds, experiment.devices.participants
-        count = experiment.audit.expected_count(rounds, participants)
-        if count * state > (updates := rounds * participants * prepared.method.max_payload_bytes):
-            yield (
-                f"[audit] uploads {state:,} bytes of device state per audit, so about {count:.0f} "
-                f"audits cost {count * state / updates:.3g} times as much as all updates; on slow "
-                "links, reduce per_round, alert and closing, or use a robust aggregator instead"
-            )
-    elif (bound := prepared.method.local.rounding) > 1e-3:
-        yield (
-            f"[audit] cannot distinguish attacks below {bound:.1e} of the largest gradient from "
-            "floating-point rounding; a smaller sampling.batch_size lowers this threshold"
         )

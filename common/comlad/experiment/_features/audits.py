@@ -1,0 +1,104 @@
+"""Set up [audit]: its defaults, its warnings, the commitments, and the auditor."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+from comlad.aggregation import (
+    AdaptiveRobustClipping,
+    Clipping,
+    Mean,
+    MeanOfSenders,
+)
+from comlad.audit import COMMITMENT_BYTES, Audit, Auditor, needs_commitments
+from comlad.coding import DecodableCoding
+from comlad.config import error_context
+from comlad.datasets import (
+    weights_by_samples,
+)
+from comlad.engine import HookState, Roster, RoundHook, ServerState
+from comlad.experiment._experiment import Experiment
+from comlad.experiment._features.base import Feature
+from comlad.experiment._loaded import Loaded
+from comlad.method import Method
+from comlad.problems import Objective, rounding_bound
+from comlad.runs import Totals
+
+
+@dataclass(frozen=True)
+class Audits(Feature):
+    settings: Audit
+
+    @classmethod
+    def of(cls, experiment: Experiment) -> Self | None:
+        return None if experiment.audit is None else cls(experiment.audit)
+
+    def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
+        with error_context("[audit]"):
+            self.settings.check(experiment.devices.participants)
+        rounding = rounding_bound(objective, experiment.sampling.batch_size)
+        return replace(experiment, audit=self.settings.resolved(experiment.device_state, rounding))
+
+    def run_warnings(self, run: Loaded, method: Method) -> Iterator[str]:
+        experiment, aggregator = run.experiment, run.experiment.aggregator
+        clips = any(
+            isinstance(each, AdaptiveRobustClipping | Clipping) for each in aggregator.before
+        )
+        decodes = isinstance(experiment.coding, DecodableCoding)
+        if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
+            yield (
+                "[audit] with an unclipped mean: one update with a large norm can ruin the model "
+                'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
+            )
+        if experiment.keeps_subsets and not (reassigns_subsets(experiment) or run.data.copies):
+            yield (
+                "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
+                'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
+                'downlink.permutation = "own"'
+            )
+        if method.state.has_optimizer:
+            vectors = method.state.vectors - len(experiment.estimator.replicated)
+            state = vectors * method.width * method.dtype.itemsize
+            rounds, participants = experiment.rounds, experiment.devices.participants
+            count = self.settings.expected_count(rounds, participants)
+            if count * state > (updates := rounds * participants * method.max_payload_bytes):
+                yield (
+                    f"[audit] uploads {state:,} bytes of device state per audit, so about "
+                    f"{count:.0f} audits cost {count * state / updates:.3g} times as much as all "
+                    "updates; on slow links, reduce per_round, alert and closing, or use a robust "
+                    "aggregator instead"
+                )
+        elif (bound := method.local.rounding) > 1e-3:
+            yield (
+                f"[audit] cannot distinguish attacks below {bound:.1e} of the largest gradient "
+                "from floating-point rounding; a smaller sampling.batch_size lowers this threshold"
+            )
+
+    def adapt(self, run: Loaded, method: Method) -> Method:
+        return replace(method, trailer_bytes=COMMITMENT_BYTES * needs_commitments(method.state))
+
+    def hooks(
+        self,
+        run: Loaded,
+        method: Method,
+        roster: Roster,
+        start: ServerState,
+        saved: Mapping[str, HookState],
+    ) -> Iterator[RoundHook]:
+        copies = run.data.copies if reassigns_subsets(run.experiment) else None
+        rounds, state = run.experiment.rounds, saved.get(Auditor.name)
+        yield Auditor(
+            self.settings, method, roster, rounds=rounds, start=start, saved=state, copies=copies
+        )
+
+    def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        counts = {"replies": totals.audited, "state_bytes": totals.state_bytes}
+        return {"audit": {**counts, "caught": totals.findings}}
+
+
+def reassigns_subsets(experiment: Experiment) -> bool:
+    """Return True if devices keep their subsets, and share those of excluded devices."""
+    if experiment.audit is None or not experiment.audit.reassign or not experiment.keeps_subsets:
+        return False
+    # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
+    return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

@@ -1,0 +1,96 @@
+"""Set up [local]: its default learning rate, and warnings about poor combinations."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Self
+
+from comlad.aggregation import (
+    AGGREGATORS,
+    MeanOfSenders,
+    NearestNeighborMixing,
+)
+from comlad.compression import TopK, chain_stages, mask_scope
+from comlad.errors import ConfigError
+from comlad.estimators import Ef14
+from comlad.experiment._experiment import Experiment
+from comlad.experiment._features.base import Feature
+from comlad.experiment._loaded import Loaded
+from comlad.method import Method
+from comlad.problems import Objective
+from comlad.steps import Sgd
+
+# These drop the outliers of each coordinate. Among sparse vectors, every nonzero is an outlier.
+COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
+_USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
+
+
+class LocalSteps(Feature):
+    @classmethod
+    def of(cls, experiment: Experiment) -> Self | None:
+        return cls() if experiment.local.steps > 1 or experiment.local.optimizer else None
+
+    def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
+        local, step = experiment.local, experiment.step
+        if local.optimizer is not None:
+            local.optimizer.load()
+        if local.optimizer or local.learning_rate:
+            return experiment
+        if not isinstance(step, Sgd):
+            message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
+            raise ConfigError(message, key="local.learning_rate", code="missing")
+        return replace(experiment, local=replace(local, learning_rate=step.learning_rate))
+
+    def run_warnings(self, run: Loaded, method: Method) -> list[str]:
+        return [*_learning_rate_warnings(run.experiment), *_compression_warnings(run.experiment)]
+
+
+def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
+    """Compare the server's step with the average of the local models."""
+    local, step = experiment.local, experiment.step
+    if not isinstance(step, Sgd):
+        return
+    unit = local.learning_rate or 1.0  # plain local steps divide the model difference by their rate
+    of_senders = isinstance(experiment.aggregator.rule, MeanOfSenders) and _sends_top_k(experiment)
+    factor, most = step.learning_rate / unit, 1.5 if of_senders else 5.0
+    if not 0.05 * (1 - step.momentum) <= factor <= most:
+        effect = "may diverge" if factor > most else "will barely progress"
+        yield (
+            f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} times as "
+            f"far as the local steps, so training {effect}; a rate of {unit:g} averages the models"
+        )
+
+
+def _compression_warnings(experiment: Experiment) -> Iterator[str]:
+    local, step, aggregator = experiment.local, experiment.step, experiment.aggregator
+    has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
+    estimator = experiment.estimator
+    if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
+        yield (
+            "[estimator] ef14 with local steps and a common mask accumulates the same change in "
+            f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
+        )
+    if local.optimizer is None:
+        return
+    if isinstance(step, Sgd) and step.momentum and (has_mask or is_top_k):
+        yield (
+            f"[step] momentum = {step.momentum} multiplies the learning rate by "
+            f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
+            "because error feedback already acts as momentum"
+        )
+    kind = AGGREGATORS.kind_of(aggregator.rule)
+    remedy = f"use mean-of-senders after clipping, or {_USE_ROUND_ROBIN}"
+    if is_top_k and kind in COORDINATE_WISE:
+        yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
+    elif is_top_k and any(isinstance(each, NearestNeighborMixing) for each in aggregator.before):
+        yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
+    elif is_top_k and experiment.devices.tolerated and experiment.audit is None:
+        yield (
+            "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
+            f"device sends; add [audit], or {_USE_ROUND_ROBIN}"
+        )
+
+
+def _sends_top_k(experiment: Experiment) -> bool:
+    """Return True if the aggregator receives top-k vectors instead of dense estimates."""
+    is_top_k = isinstance(chain_stages(experiment.compressor)[0], TopK)
+    return is_top_k and not experiment.estimator.state_size.server
