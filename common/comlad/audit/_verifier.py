@@ -14,7 +14,6 @@ AdamW turns a gradient that is pure rounding error into a full step, so no toler
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import islice
 from typing import NamedTuple, cast
 
@@ -24,7 +23,7 @@ from numpy.random import Generator
 from comlad.audit._commitments import SentReply, private_state, state_digest
 from comlad.audit._comparison import Vector, could_give, dense, is_built_in
 from comlad.audit._settings import MAX_TOLERANCE
-from comlad.compression import Compressor, Payload, mask_for, read_all
+from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.engine import Assignment, DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, LAST_MODEL, StateVectors
@@ -205,7 +204,10 @@ class Verifier:
         of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, used))
         of_state = np.fmin(of_state, MAX_TOLERANCE * scale)
         nearby, bound = self._nearby(case, _SHIFT), tolerance
-        draws = partial(self._groups[case.device].draws, case.assignment, 0)
+
+        def draws() -> Draws:
+            return self._groups[case.device].draws(case.assignment, [0])[0]
+
         while True:
             allowed = tolerance + of_state
             if not could_give(compressor, own.residual, allowed, payload, draws):

@@ -14,6 +14,8 @@ def check(features: tuple[str, ...]) -> None:
     assert (result is None) == (recorded is None), name
     if result is None:
         return
+    if "rejected-replies" in features:  # the downlink's messages contain the reasons as text
+        recorded, result = recorded[:-1], result[:-1]
     if arithmetic() == RECORDED["arithmetic"]:
         assert [result[0], *result[2:]] == [recorded[0], *recorded[2:]], name
     elif len(features) == 1:  # quantizers amplify the rounding of a different processor
