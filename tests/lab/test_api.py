@@ -156,7 +156,7 @@ class TestRun:
         assert "3 of the devices lost" in repr(result)
 
     def test_raises_if_it_diverges(self) -> None:
-        with pytest.raises(RoundError, match="diverged"):
+        with raises("diverged", error=RoundError):
             comlad.run(tables("step.learning_rate=1e200"))
 
     def test_draws_the_evaluated_rounds(self) -> None:

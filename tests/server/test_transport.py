@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import SMALL
+from expected_errors import raises
 from loopback import loopback_server
 from samples import small
 
@@ -80,5 +81,7 @@ def test_ends_a_run_only_if_its_processes_need_more_connections(
     with loopback_server(SMALL, tmp_path) as server, server.devices([0, 1], [2, 3]):
         assert server.finish()["rounds"] == 10
     with loopback_server(SMALL, tmp_path / "b") as server, server.devices([0], [1], [2], [3]):
-        with pytest.raises(RoundError, match=r"^2 devices cannot join, .* allows 2 connections"):
+        with raises("unavailable", error=RoundError) as caught:
             server.finish()
+
+    assert "2 connections" in str(caught.value)

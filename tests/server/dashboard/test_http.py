@@ -232,6 +232,8 @@ def test_tells_orchestrators_whether_devices_can_connect(run: OneRun) -> None:
 def test_rejects_malformed_and_endless_requests(server: Server, request_bytes: bytes) -> None:
     with connect(server) as connection:
         connection.sendall(request_bytes)
+        if request_bytes.isspace():  # HTTP allows blank lines before a request, so the server waits
+            connection.shutdown(socket.SHUT_WR)
         try:
             answer = connection.recv(1000)
         except ConnectionResetError:
