@@ -4,6 +4,7 @@ No generator is kept between calls, so draws do not depend on the order in which
 restart or are simulated. Never renumber a stream or purpose: a seed must always give the same run.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from functools import lru_cache
 
@@ -20,6 +21,7 @@ __all__ = [
     "keyed_generator",
     "keyed_numbers",
     "restart",
+    "restarter",
     "run_generator",
     "run_key",
 ]
@@ -81,16 +83,22 @@ def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
 
 
 def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
-    """Reset a `device_generator` to these arguments, three times faster than creating one."""
-    generator.bit_generator.state = {
-        "bit_generator": "Philox",
-        "state": {"counter": (0, 0, purpose, round), "key": _key(key).numbers},
-        "buffer": (0, 0, 0, 0),
-        "buffer_pos": 4,  # empty
-        "has_uint32": 0,
-        "uinteger": 0,
-    }
-    return generator
+    """Reset a `device_generator` to these arguments, which is faster than creating one."""
+    return restarter(generator, purpose, round)(key)
+
+
+def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[bytes], Generator]:
+    """`restart` as a function of the key alone, for the many devices of one round."""
+    bit_generator, position = generator.bit_generator, {"counter": (0, 0, int(purpose), round)}
+    empty_buffer = {"buffer": (0, 0, 0, 0), "buffer_pos": 4, "has_uint32": 0, "uinteger": 0}
+    state = {"bit_generator": "Philox", "state": position, **empty_buffer}
+
+    def reset(key: bytes) -> Generator:
+        position["key"] = _key(key).numbers
+        bit_generator.state = state
+        return generator
+
+    return reset
 
 
 def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:

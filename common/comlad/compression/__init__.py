@@ -5,7 +5,7 @@ from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import ValueType
 from comlad.compression._identity import Identity
 from comlad.compression._natural import Natural
-from comlad.compression._payload import Buffer, Payload
+from comlad.compression._payload import Buffer, Payload, all_values, write_all
 from comlad.compression._protocol import (
     Compressor,
     Draws,
@@ -56,6 +56,7 @@ __all__ = [
     "TernGrad",
     "TopK",
     "ValueType",
+    "all_values",
     "chain_compressors",
     "chain_stages",
     "compress_all",
@@ -68,6 +69,7 @@ __all__ = [
     "max_index_bytes",
     "preserved_structure",
     "read_all",
+    "write_all",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES
 from comlad.compression._identity import Identity
-from comlad.compression._payload import Buffer, Indices, Message, Payload, as_rows
+from comlad.compression._payload import Buffer, Indices, Message, Payload, SparseBatch
 from comlad.compression._protocol import (
     Compressor,
     Draws,
@@ -102,14 +102,14 @@ class Chain:
 
     def read_batch(
         self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
-    ) -> list[Payload]:
+    ) -> SparseBatch:
         count = self.first.kept_count(dimension)
         values, codes = zip(*messages, strict=True)
         dense = [self.second.read(data, b"", count, None).values for data in values]
         kept = read_all_indices(self.first, codes, dimension, masks)
         for numbers in dense:
             Payload(numbers, b"").check(count)
-        return list(map(Payload, dense, values, as_rows(kept), codes))
+        return SparseBatch(dense, values, kept, codes)
 
     def max_bytes(self, dimension: int) -> int:
         values = self.second.max_bytes(self.first.kept_count(dimension))

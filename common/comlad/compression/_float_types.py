@@ -51,9 +51,9 @@ class _Floats:
     def read(self, data: Buffer) -> NDArray[Any]:
         return np.frombuffer(data, self._dtype)
 
-    def read_rows(self, rows: Sequence[Buffer]) -> list[NDArray[Any]]:
+    def read_rows(self, rows: Sequence[Buffer]) -> NDArray[Any]:
         data = b"".join(rows) if len(rows) > 1 else rows[0]  # one long vector is not copied
-        return as_rows(self.read(data).reshape(len(rows), -1))
+        return self.read(data).reshape(len(rows), -1)
 
 
 class _TwoBytes(ABC):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import chain
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
@@ -150,17 +151,19 @@ def read_all(
     messages: Sequence[Message],
     dimension: int,
     masks: Sequence[Indices | None],
-) -> list[Payload]:
+) -> Sequence[Payload]:
     """Decode and check the value bytes and index bytes of several devices.
 
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    payloads: list[Payload] = []
     if is_batched(compressor, "read"):
-        for batch in _batches(len(messages), dimension):
-            payloads += cast("Any", compressor).read_batch(messages[batch], dimension, masks[batch])
-        return payloads
+        read = cast("Any", compressor).read_batch
+        batches = [
+            read(messages[i], dimension, masks[i]) for i in _batches(len(messages), dimension)
+        ]
+        return batches[0] if len(batches) == 1 else [*chain.from_iterable(batches)]
+    payloads = []
     for (values, indices), mask in zip(messages, masks, strict=True):
         payloads.append(compressor.read(values, indices, dimension, mask))
         payloads[-1].check(dimension)

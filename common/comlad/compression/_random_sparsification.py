@@ -5,12 +5,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Indices
+from comlad.compression._payload import Indices, Rows
 from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
 from comlad.compression._random_subsets import draw_subsets, keyed_subset
 from comlad.compression._sparsity import (
     DataIndependentSparsifier,
-    IndexRows,
     check_keep,
     kept_count,
 )
@@ -84,7 +83,7 @@ class RandomSparsification(DataIndependentSparsifier):
     def mask(self, dimension: int, key: bytes) -> Indices:
         return keyed_subset(key, dimension, self.kept_count(dimension), self.parts)
 
-    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> IndexRows:
+    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> Rows:
         if self.index in _MASK_SCOPES:
             return DataIndependentSparsifier.draw_indices_batch(self, dimension, draws)
         return draw_subsets(draws, dimension, self.kept_count(dimension))

@@ -7,8 +7,8 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.compression._payload import Rows
 from comlad.compression._protocol import Draws
-from comlad.compression._sparsity import IndexRows
 from comlad.rng import keyed_numbers
 
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
@@ -18,7 +18,7 @@ _POSITIONS = np.arange(_SHORT)
 _FEW, _FEW_OF_ALL = 512, 1 / 8
 
 
-def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> IndexRows:
+def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
     """Draw `count` of `dimension` indices for each device, ascending."""
     if dimension > _SHORT:
         return [_draw_from_many(own.rng, dimension, count) for own in draws]

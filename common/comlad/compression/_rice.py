@@ -53,8 +53,9 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     ends = gaps.reshape(rows, count)
     np.add.accumulate(ends, 1, out=ends)
     bits.ravel()[gaps] = 1
-    data = np.packbits(bits, bitorder="little").tobytes()
-    return [data[start : start + size].rstrip(b"\0") for start in range(0, len(data), size)]
+    # numpy's fixed-width byte strings drop trailing zero bytes, as the code requires.
+    codes: list[bytes] = np.packbits(bits, bitorder="little").view(f"S{size}").tolist()
+    return codes
 
 
 def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
@@ -68,10 +69,11 @@ def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
     rows, size, width = len(codes), max(map(len, codes)), rice_parameter(dimension, count)
     if size > (limit := max_index_bytes(dimension, count)):
         raise _error(f"expected at most {limit} bytes of indices, but got {size}", "wrong-size")
-    if b"\0" in [code[-1:] for code in codes]:
+    padded = np.array(codes, f"S{size or 1}")
+    if padded.tolist() != list(codes):
         raise _error("the Rice code of the indices ends with a zero byte")
-    data = np.frombuffer(b"".join([code.ljust(size, b"\0") for code in codes]), np.uint8)
-    bits, low = np.unpackbits(data, bitorder="little").reshape(rows, 8 * size), count * width
+    data = padded.view(np.uint8)
+    bits, low = np.unpackbits(data, bitorder="little").reshape(rows, -1), count * width
     unary = bits[:, low:]
     (ones,) = unary.ravel().view(bool).nonzero()
     if len(ones) != rows * count:

@@ -9,9 +9,8 @@ from functools import lru_cache
 from itertools import groupby, repeat
 from math import lgamma, log
 from operator import attrgetter, getitem
-from typing import Any
+from typing import Any, cast
 
-import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
@@ -20,6 +19,9 @@ from comlad.compression._payload import (
     Indices,
     Message,
     Payload,
+    Rows,
+    SparseBatch,
+    as_matrix,
     as_rows,
     check_indices,
     wrong_size,
@@ -28,8 +30,6 @@ from comlad.compression._protocol import Draws, MaskScope, Sparsifier, is_batche
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import require
 
-# The indices of n vectors: a matrix of shape (n, k), or a list of n arrays such as shared masks.
-IndexRows = Indices | Sequence[Indices]
 # Stage 2 of a chain: compresses the values of a payload.
 SecondStage = Callable[[Payload, Draws], Payload]
 
@@ -58,7 +58,7 @@ class BaseSparsifier:
         return None
 
     def _sparsify(
-        self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws], rows: IndexRows
+        self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws], rows: Rows
     ) -> list[Payload]:
         """Select, scale and encode each vector's values at its row of indices."""
         floats, scale = FLOAT_TYPES[self.dtype], self._scale(len(vectors[0]))
@@ -74,7 +74,9 @@ class BaseSparsifier:
     def _with_codes(self, payloads: list[Payload], dimension: int) -> list[Payload]:
         """Add the Rice codes of the indices, unless the server already knows them."""
         if self.mask_scope == "none":
-            codes = encode_rows(as_matrix([payload.indices for payload in payloads]), dimension)
+            codes = encode_rows(
+                as_matrix([cast("Indices", each.indices) for each in payloads]), dimension
+            )
             for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
@@ -84,21 +86,21 @@ class BaseSparsifier:
 
     def read_batch(
         self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
-    ) -> list[Payload]:
+    ) -> SparseBatch:
         floats = FLOAT_TYPES[self.dtype]
         size = floats.size(self.kept_count(dimension))
         values, codes = zip(*messages, strict=True)
         for found in set(map(len, values)) - {size}:
             raise wrong_size("values", found, size)
         kept = read_all_indices(self, codes, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
-        return list(map(Payload, floats.read_rows(values), values, as_rows(kept), codes))
+        return SparseBatch(floats.read_rows(values), values, kept, codes)
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return self.read_indices_batch([indices], dimension, [mask])[0]
 
     def read_indices_batch(
         self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
-    ) -> IndexRows:
+    ) -> Rows:
         if masks[0] is None:
             return decode_rows(codes, self.kept_count(dimension), dimension)
         if any(codes):
@@ -158,7 +160,7 @@ class DataIndependentSparsifier(BaseSparsifier):
         """The indices of the kept coordinates, ascending."""
         return self.draw_indices_batch(dimension, [draws])[0]
 
-    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> IndexRows:
+    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> Rows:
         return [self.mask(dimension, own.mask_key) for own in draws]
 
 
@@ -167,7 +169,7 @@ def read_all_indices(
     codes: Sequence[bytes],
     dimension: int,
     masks: Sequence[Indices | None],
-) -> IndexRows:
+) -> Rows:
     """Decode and check the indices of each message."""
     if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
@@ -175,11 +177,6 @@ def read_all_indices(
     for indices in rows:
         check_indices(indices, sparsifier.kept_count(dimension), dimension)
     return rows
-
-
-def as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
-    """Stack rows of equal length. A single row, which may be very long, is not copied."""
-    return np.asarray(rows[0])[None] if len(rows) == 1 else np.array(rows)
 
 
 def check_keep(keep: int | float) -> None:

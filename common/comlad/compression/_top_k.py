@@ -9,13 +9,11 @@ from numpy.typing import NDArray
 
 from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
-from comlad.compression._payload import Indices, Payload
+from comlad.compression._payload import Indices, Payload, Rows, as_matrix
 from comlad.compression._protocol import Draws, Preserved
 from comlad.compression._sparsity import (
     BaseSparsifier,
-    IndexRows,
     SecondStage,
-    as_matrix,
     check_keep,
 )
 from comlad.config import require
@@ -85,7 +83,7 @@ class TopK(BaseSparsifier):
 
     def read_indices_batch(
         self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
-    ) -> IndexRows:
+    ) -> Rows:
         rows = BaseSparsifier.read_indices_batch(self, codes, dimension, masks)
         if self.chunk is not None:
             bounds, counts = self._chunks(dimension)
@@ -132,7 +130,7 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     return np.flatnonzero(chosen)
 
 
-def smallest_indices(keys: NDArray[Any], count: int) -> IndexRows:
+def smallest_indices(keys: NDArray[Any], count: int) -> Rows:
     """The indices of each row's `count` smallest keys, ascending; ties go to the lowest index."""
     if keys.shape[1] <= _SHORT:
         return np.sort(keys.argsort(kind="stable")[:, :count])

@@ -199,7 +199,7 @@ class _AttackedRound(Interceptor):
         if self._attacker.target != "update":
             return vectors
         attacked = self._attack(vectors, vectors)
-        return [attacked.get(slot, vector) for slot, vector in enumerate(vectors)]
+        return [*map(attacked.get, range(len(vectors)), vectors)]
 
     def messages(
         self, residuals: Sequence[Message], payloads: list[Payload | None]

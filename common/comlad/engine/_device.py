@@ -9,7 +9,8 @@ A slot is the position of a device in its process's group.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeGuard
+from itertools import count
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.random import Generator
@@ -19,10 +20,11 @@ from comlad.engine._plan import Assignment
 from comlad.engine._states import NO_STATE, DeviceState, DeviceStates
 from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
-from comlad.rng import Purpose, device_generator, restart
+from comlad.rng import Purpose, device_generator, restarter
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None
+_FINAL = Payload, type(None)
 
 
 class Interceptor:
@@ -88,17 +90,14 @@ class DeviceGroup:
 
     def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
         """The random draws with which some devices compress; they restart in every call."""
-        generator, purpose, round = self._generator, Purpose.COMPRESSION, assignment.round
-        return [
-            Draws(partial(restart, generator, self.keys[i], purpose, round), assignment.mask_key(i))
-            for i in slots
-        ]
+        restart = restarter(self._generator, Purpose.COMPRESSION, assignment.round)
+        return [Draws(partial(restart, self.keys[i]), assignment.mask_key(i)) for i in slots]
 
     def compress(self, assignment: Assignment, messages: Sequence[Message]) -> list[Payload | None]:
         """Compress the vectors among the messages of all slots; pass on the others."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
-        vectors = [slot for slot, message in enumerate(messages) if _is_vector(message)]
+        vectors = [slot for slot, message in enumerate(messages) if not isinstance(message, _FINAL)]
         for compressor in self.method.possible_compressors:
             slots = [slot for slot in vectors if compressors[slot] is compressor]
             draws = self.draws(assignment, slots)
@@ -122,6 +121,7 @@ class DeviceRound(NamedTuple):
         payloads: The compressed messages; None if a device sends no reply.
         pending: The estimator states before they take the message into account.
         trained: The new optimizer states.
+        commits: True if the estimator's state depends on the message that is sent.
     """
 
     method: DeviceMethod
@@ -130,16 +130,17 @@ class DeviceRound(NamedTuple):
     payloads: list[Payload | None]
     pending: Sequence[StateVectors]
     trained: Sequence[StateVectors]
+    commits: bool
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """The state of a device after it has sent a payload."""
-        estimator, state = self.method.estimator, self.pending[slot]
-        if payload is not None and learns_from_messages(estimator):
+        state = self.pending[slot]
+        if payload is not None and self.commits:
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
             payload.write_to(decoded)
             residual = self.residuals[slot]
             compressed = residual if isinstance(residual, np.ndarray) else decoded
-            state = estimator.commit(compressed, decoded, state)
+            state = self.method.estimator.commit(compressed, decoded, state)
         return {**state, **self.trained[slot]} if self.trained[slot] else state
 
 
@@ -155,15 +156,13 @@ def run_devices(
     method, estimator = group.method, group.method.estimator
     gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
     updates, updated = zip(*map(estimator.update, gradients, states), strict=True)
-    residuals, pending = zip(
-        *(
-            estimator.residual(message, state) if _is_vector(message) else (message, state)
-            for message, state in zip(interceptor.updates(updates), updated, strict=True)
-        ),
-        strict=True,
-    )
+    residuals, pending = list(interceptor.updates(updates)), list(updated)
+    for slot, message in enumerate(residuals):
+        if not isinstance(message, _FINAL):
+            residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
     payloads = group.compress(assignment, residuals)
-    return DeviceRound(method, gradients, residuals, payloads, pending, trained)
+    commits = learns_from_messages(estimator)
+    return DeviceRound(method, gradients, residuals, payloads, pending, trained, commits)
 
 
 @np.errstate(over="ignore", invalid="ignore")
@@ -178,7 +177,7 @@ def device_messages(
     interceptor = group.attacker(group, assignment, states)
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
     result = run_devices(group, assignment, before, interceptor)
-    sent = [result.state_after(slot, payload) for slot, payload in enumerate(result.payloads)]
+    sent = list(map(result.state_after, count(), result.payloads))
     payloads = interceptor.messages(result.residuals, result.payloads)
 
     attack_states, simulated = interceptor.attack_states, interceptor.simulated
@@ -187,7 +186,3 @@ def device_messages(
         if state or device in attack_states or device in after:
             after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
     return payloads, after
-
-
-def _is_vector(message: Message) -> TypeGuard[Vector]:
-    return message is not None and not isinstance(message, Payload)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer, Payload, mask_for, read_all
+from comlad.compression import Buffer, Payload, all_values, mask_for, read_all
 from comlad.engine._hooks import RoundHook
 from comlad.engine._plan import RoundPlan
 from comlad.engine._roster import Cohort
@@ -55,9 +55,10 @@ class Replies:
         unless a custom compressor has a bug, which must not lose the other devices' replies.
         """
         errors, pending, seen = dict[int, Exception](), dict[int, Reply](), set[int]()
+        missing = self.cohort.missing
         for position, (device, values, indices) in enumerate(replies):
             try:
-                if device in self.cohort.missing and device not in seen:
+                if device in missing and device not in seen:
                     seen.add(device)
                     for hook in self._hooks:
                         indices = hook.received(device, values, indices)  # noqa: PLW2901
@@ -106,16 +107,15 @@ class Replies:
             self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
         return {}
 
-    def _read(self, devices: Sequence[int], messages: list[tuple[Buffer, bytes]]) -> list[Payload]:
+    def _read(
+        self, devices: Sequence[int], messages: list[tuple[Buffer, bytes]]
+    ) -> Sequence[Payload]:
         compressor, width = self.compressors[devices[0]], self.method.width
         # Indices that follow from a key in the plan are not sent. The server draws them again.
         keys = map(self.plan.mask_key, devices)
         masks = [mask_for(compressor, width, key) if key else None for key in keys]
         payloads = read_all(compressor, messages, width, masks)
-        values = [payload.values for payload in payloads]
-        _require_finite(
-            values[0] if len(values) == 1 else np.concatenate(values), self.method.dtype
-        )
+        _require_finite(all_values(payloads), self.method.dtype)
         return payloads
 
 

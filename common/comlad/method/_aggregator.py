@@ -33,6 +33,7 @@ from comlad.compression import (
     chain_stages,
     mask_for,
     mask_scope,
+    write_all,
 )
 from comlad.config import has_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
@@ -319,8 +320,7 @@ class _Matrix:
         self._matrix: Any = flat.reshape(len(devices), width)
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        for device, payload in zip(devices, payloads, strict=True):
-            payload.write_to(self._matrix[self._rows[device]])
+        write_all(payloads, self._matrix, [self._rows[device] for device in devices])
 
     def take(self, devices: Sequence[int]) -> Any:
         matrix, self._matrix = self._matrix, None

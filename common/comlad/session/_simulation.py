@@ -4,6 +4,7 @@ The model is bit-identical to that of a networked run, and the same message byte
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import Protocol
 
 from comlad.compression import Payload
@@ -152,7 +153,7 @@ class Simulation:
             processes = [devices for devices in processes if opened.plan.slots_for(devices) != ()]
         opened.broadcast.count_simulated(processes, self._models, opened.byte_count)
         opened.inbox.receive_simulated(processes, payloads)
-        self._models |= dict.fromkeys(processes, opened.broadcast.model_id)
+        self._models.update(zip(processes, repeat(opened.broadcast.model_id)))
 
     def _claimed_samples(self, opened: OpenRound, recorded: Participation) -> Mapping[int, int]:
         if not (self._samples and recorded.samples):

@@ -1,6 +1,7 @@
 """Encode replies, locate the values in large replies without copying, and bound their size."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache, lru_cache
 from itertools import count
 
 from google.protobuf.message import DecodeError
@@ -48,13 +49,18 @@ def encode_reply(
         if payload is None:
             continue
         values, indices = payload.value_bytes, payload.index_bytes
-        part: list[Buffer] = [pb.DevicePart(slot=slot).SerializeToString()]
+        part: list[Buffer] = [_slot_field(slot)]
         if values:
             part += field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values
         if indices:
             part += field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices
         pieces += as_field(pb.Reply.PARTS_FIELD_NUMBER, part)
     return as_field(pb.TrainRequest.REPLY_FIELD_NUMBER, pieces)
+
+
+@cache
+def _slot_field(slot: int) -> bytes:
+    return pb.DevicePart(slot=slot).SerializeToString()
 
 
 def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | None:
@@ -78,6 +84,7 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
     return reply, values
 
 
+@lru_cache(maxsize=2**10)  # most replies of a run have the same few sizes
 def part_size(slot: int, values: int, indices: int) -> MessagePart:
     """The size of a device's part of a reply, from the number of bytes of values and indices."""
     # Each field has a one-byte tag and a varint, which is either the slot or the field's length.

@@ -1,6 +1,7 @@
 """Compressing and reading many vectors at once gives the same result as one at a time."""
 
 import tracemalloc
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from expected_errors import raises
-from samples import fresh_rng
+from samples import dense, fresh_rng
 
 from comlad.compression import (
     Chain,
@@ -19,11 +20,13 @@ from comlad.compression import (
     RandomSparsification,
     RoundRobin,
     TopK,
+    all_values,
     chain_stages,
     compress_all,
     encode_indices,
     mask_for,
     read_all,
+    write_all,
 )
 from comlad.config import has_shortcut
 from comlad.errors import MessageError
@@ -47,7 +50,7 @@ def shared_draws(count: int) -> list[Draws]:
     return [Draws(partial(restart, generator, key, Purpose.COMPRESSION, 1), key) for key in keys]
 
 
-def contents(payloads: list[Payload]) -> list[tuple[bytes, bytes, list[float], Any]]:
+def contents(payloads: Sequence[Payload]) -> list[tuple[bytes, bytes, list[float], Any]]:
     return [
         (bytes(p.value_bytes), p.index_bytes, p.values.tolist(), np.asarray(p.indices).tolist())
         for p in payloads
@@ -66,7 +69,13 @@ def test_batch_equals_single_vectors(compressor: Compressor, dimension: int) -> 
 
     expected = contents(list(map(compressor.compress, vectors, shared_draws(7))))
     assert contents(payloads) == expected
-    assert contents(read_all(compressor, messages, dimension, masks)) == expected
+    read = read_all(compressor, messages, dimension, masks)
+    assert contents(read) == expected
+    assert all_values(read).tolist() == [value for each in expected for value in each[2]]
+    write_all(read, matrix := np.ones((8, dimension)), range(7, 0, -1))
+    assert np.array_equal(
+        matrix, [np.ones(dimension), *(dense(p, dimension) for p in payloads[::-1])]
+    )
 
 
 def test_accepts_an_empty_batch() -> None:
