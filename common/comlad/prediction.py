@@ -52,8 +52,8 @@ class Prediction:
         probabilities: The softmax of the outputs, shape (m, K); None in a regression.
         metrics: "accuracy" and "balanced_accuracy", or "r2" and "rmse". Empty unless every sample
             has a label that the model knows.
-        recall: The recall of each class; empty if `metrics` is.
-        unscored: The reason why `metrics` is empty, if it is.
+        recall: The recall of each class; empty if there are no metrics.
+        unscored: The reason why there are no metrics; empty if there are.
     """
 
     labels: NDArray[Any]
@@ -100,7 +100,7 @@ class Model:
         known, unscored = np.zeros(len(features)), "not every sample has a label"
         if found.has_labels:
             try:
-                known, unscored = encoding.coded(source, found.labels), ""
+                known, unscored = encoding.arranged_labels(source, found.labels), ""
             except ConfigError as error:  # an unknown label only prevents scoring
                 unscored = str(error)
         arrays = self.problem.encoded(encoding, features, known)
@@ -161,9 +161,7 @@ class Model:
             message = "predictions require one output per class, or a single regression output"
             raise ConfigError(message, key="model", code="mismatch")
         if not np.isfinite(outputs).all():
-            raise ConfigError(
-                "the model's outputs are not finite: the run diverged", code="diverged"
-            )
+            raise ConfigError("the run diverged, so the outputs are not finite", code="diverged")
         return outputs
 
     def _warnings(
@@ -183,7 +181,7 @@ class Model:
         if not np.allclose(alone, outputs[0], rtol=0.01, atol=0.01):
             yield (
                 "predictions depend on the other samples in the batch, as with BatchNorm; pass "
-                "many samples that are mixed as in training, or use GroupNorm"
+                "a large, shuffled batch, or train with GroupNorm"
             )
 
     def _read(self, samples: Any) -> tuple[str, Samples]:
@@ -230,10 +228,9 @@ def load_model(directory: str | Path) -> Model:
         problem: Any = PROBLEMS.read(load_references(kept, directory))
         objective = problem.objective(evaluation_data(problem, encoding, {}, 1))
     if parameters.shape != (objective.dimension,):
-        expected = f"experiment.toml describes a model with {objective.dimension} parameters"
-        raise ConfigError(
-            f"model.npy has shape {parameters.shape}, but {expected}", code="mismatch"
-        )
+        expected = f"experiment.toml describes {objective.dimension} parameters"
+        message = f"model.npy has shape {parameters.shape}, but {expected}"
+        raise ConfigError(message, code="mismatch")
     return Model(problem, objective, encoding, parameters, description.get("largest"))
 
 

@@ -39,9 +39,8 @@ def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
     try:
         from pandas import DataFrame
     except ImportError as error:
-        raise ConfigError(
-            "this requires pandas: pip install pandas", code="not-installed"
-        ) from error
+        message = "loading results requires pandas; run pip install pandas"
+        raise ConfigError(message, code="not-installed") from error
     return DataFrame(list(rows))
 
 

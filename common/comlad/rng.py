@@ -13,19 +13,6 @@ from numpy.random import Generator, Philox, SeedSequence
 from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
 
-__all__ = [
-    "Purpose",
-    "Stream",
-    "device_generator",
-    "device_key",
-    "keyed_generator",
-    "keyed_numbers",
-    "restart",
-    "restarter",
-    "run_generator",
-    "run_key",
-]
-
 
 class Stream(IntEnum):
     """The server's random streams, which are derived from the run's seed."""
@@ -41,7 +28,7 @@ class Stream(IntEnum):
     PARTICIPANTS = 8  # the devices that participate in a round
     COPIES = 9  # the honest samples that Byzantine devices also receive
     AUDIT = 10  # the replies to audit, in single-process runs only
-    LAST_BITS = 11  # the model perturbations with which an audit measures rounding errors
+    ROUNDING_PROBES = 11  # the model perturbations with which an audit measures rounding errors
     ROUND_ROBIN = 12  # the first coordinates of a round-robin mask
     DOWNLINK = 13  # the stochastic rounding of the model update
 
@@ -103,19 +90,18 @@ def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[b
 
 def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:
     """The first `count` 64-bit numbers of Philox4x64-10 with a key of 16 bytes and counter 1."""
-    return Philox(_Key(np.frombuffer(key, "<u8"))).random_raw(count)  # type: ignore[arg-type]  # numpy's stubs
+    return Philox(_Key(key)).random_raw(count)  # type: ignore[arg-type]  # numpy's stubs
 
 
 class _Key(ISeedSequence):
     """A Philox key. `Philox(key=…)` would needlessly read entropy from the operating system."""
 
-    def __init__(self, words: NDArray[np.uint64]) -> None:
-        self.words, self.numbers = words, tuple(words.tolist())
+    def __init__(self, key: bytes) -> None:
+        self.words = np.frombuffer(key, "<u8")
+        self.numbers = tuple(self.words.tolist())
 
     def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
         return self.words
 
 
-@lru_cache(maxsize=1024)  # a device draws with the same key in every round
-def _key(key: bytes) -> _Key:
-    return _Key(np.frombuffer(key, "<u8"))
+_key = lru_cache(maxsize=1024)(_Key)  # a device draws with the same key in every round

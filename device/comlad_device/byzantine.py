@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comlad.attacks import ATTACKS, Attack, UsesHonestVectors
+from comlad.attacks import ATTACKS, Attack
 from comlad.config import error_context, load_references, with_assignments
 from comlad.engine import AttackTarget, Secrets
 from comlad.errors import ConfigError
@@ -38,7 +38,7 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, S
         with error_context("--attack"):
             table, target = read_attack_target(table)
             attack = ATTACKS.read(load_references(table))
-        if isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors:
+        if getattr(attack, "uses_honest_vectors", False):
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
         return attack, target, None

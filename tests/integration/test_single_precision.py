@@ -39,7 +39,7 @@ class Float32Objective(SoftmaxObjective):
 @dataclass(frozen=True, slots=True)
 class Float32Regression(SoftmaxRegression):
     def objective(self, data: Data) -> Float32Objective:
-        return Float32Objective(data.train, data.held_out)
+        return Float32Objective(data)
 
 
 @pytest.fixture(autouse=True)

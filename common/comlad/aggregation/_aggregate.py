@@ -46,7 +46,7 @@ def aggregate(
         vectors: An array, a tensor or a list of either, shape (n, Q), with one row per device.
         aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
         f: The number or fraction of the vectors that may be Byzantine. With weights, a number
-            covers the heaviest vectors, and a fraction refers to the total weight.
+            assumes that the heaviest vectors are Byzantine, and a fraction is of the total weight.
         weights: The number of samples behind each vector: integers from 1 to 2^53, shape (n,). A
             vector with weight w counts as w copies.
         rng: A generator or a seed for randomized aggregators (default: unseeded).
@@ -61,7 +61,7 @@ def aggregate(
             not finite, or an argument is invalid.
     """
     matrix = to_array("vectors", vectors)
-    require(matrix.ndim == 2, "vectors.shape", matrix.shape, "must be (n, Q), one row per device")
+    require(matrix.ndim == 2, "vectors.shape", matrix.shape, "must be (n, Q) for n devices")
     check_tolerance("f", f)
     if previous is not None:
         previous = to_array("previous", previous).astype(np.float64, copy=False)
@@ -70,7 +70,7 @@ def aggregate(
     aggregation, n = Aggregation.of(aggregator), len(matrix)
     context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
     if weights is None:
-        require(context.f > 0 or f == 0, "f", f, f"must cover at least one of {n} vectors")
+        require(context.f > 0 or f == 0, "f", f, f"must cover at least one of the {n} vectors")
     else:
         context = _weighted(context, aggregation, weights, f, n)
     unit, not_finite = "vectors" if weights is None else "samples", ~finite_rows(matrix)
@@ -88,13 +88,13 @@ def _weighted(
 ) -> Context:
     """Validate the weights of n vectors, and add them and F to the context."""
     shape = to_array("weights", weights).shape
-    require(shape == (n,), "weights.shape", shape, f"must be ({n},), one weight per vector")
+    require(shape == (n,), "weights.shape", shape, f"must be ({n},)", "give one weight per vector")
     counts = np.asarray(weights).tolist()
     for row, count in enumerate(counts):
         if not is_sample_count(count):
             message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
             raise ConfigError(message, key="weights")
-    weighting = Weighting.of(dict(enumerate(map(int, counts))), f, noun="vector", are_true=True)
+    weighting = Weighting.of(dict(enumerate(map(int, counts))), f, noun="vector", are_measured=True)
     aggregation.check_weighted()
     weighting.check(aggregation, "f")
     return replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))

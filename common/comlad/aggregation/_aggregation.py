@@ -2,7 +2,8 @@
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any, cast
 
 import numpy as np
@@ -21,13 +22,10 @@ from comlad.aggregation._nearest import MERGED_VECTORS
 from comlad.aggregation._nnm import Mixing, NearestNeighborMixing
 from comlad.aggregation._protocol import (
     Aggregator,
-    ColumnRule,
-    ColumnwisePreAggregator,
+    ColumnReducer,
     Context,
-    CoordinatewiseAggregator,
     PreAggregator,
     RobustAggregator,
-    RobustPreAggregator,
     UsesTrustedDevice,
     require_enough,
 )
@@ -47,10 +45,6 @@ class Aggregation:
 
     rule: Aggregator
     before: tuple[PreAggregator, ...] = ()
-    # Cached by n and f, which rarely change between rounds.
-    _plans: "dict[tuple[int, int], _Plan]" = field(
-        default_factory=dict, init=False, repr=False, compare=False
-    )
 
     def __post_init__(self) -> None:
         for cls in map(type, (*self.before, self.rule)):
@@ -130,10 +124,6 @@ class Aggregation:
         """Raise ConfigError if there is a `shortfall`."""
         require_enough(self.shortfall(n, f))
 
-    def check_samples(self, total: int, byzantine: int) -> None:
-        """Raise ConfigError if there is a `sample_shortfall`."""
-        require_enough(self.sample_shortfall(total, byzantine))
-
     def check_run(self, devices: int, f: int) -> None:
         """Raise ConfigError unless the aggregation works for a run with f Byzantine devices.
 
@@ -142,7 +132,7 @@ class Aggregation:
         self.check(devices, f)
         for rejected in range(1, f + 1):
             if (reason := self.shortfall(devices - rejected, f - rejected)) is not None:
-                require_enough(f"fails if {rejected} of {devices} replies are rejected: {reason}")
+                require_enough(f"fails after rejecting {rejected} of {devices} replies: {reason}")
         if isinstance(self.rule, UsesTrustedDevice):
             trusted = self.rule.trusted
             require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
@@ -152,13 +142,13 @@ class Aggregation:
     def check_weighted(self) -> None:
         """Raise ConfigError unless every component supports weighted vectors."""
         for component in (*self.before, self.rule):
-            if (reason := _unweighted_because(component)) is not None:
+            if (reason := _weights_objection(component)) is not None:
                 message = f"{component!r} does not support sample weights: {reason}"
                 raise ConfigError(message, code="conflict")
 
     @property
     def uses_f(self) -> bool:
-        """True if a component limits f; False for the mean after clipping, for example."""
+        """True if any component has an upper limit on f, unlike the mean or clipping."""
         return self.shortfall(1, 1) is not None
 
     def warning(self, n: int, f: int, unit: str = "vectors") -> str | None:
@@ -182,16 +172,11 @@ class Aggregation:
 
     def kappa(self, n: int, f: int) -> float:
         """The robustness coefficient κ of the whole chain; infinite if none is proven."""
-        steps = []
-        for component in self.before:
-            steps.append((component, n, f))
-            n, f = component.output_counts(n, f)
-        kappa = self.rule.kappa(n, f) if isinstance(self.rule, RobustAggregator) else math.inf
-        for component, n_before, f_before in reversed(steps):
-            if not isinstance(component, RobustPreAggregator):
-                return math.inf
-            kappa = component.kappa_before(kappa, n_before, f_before)
-        return kappa
+        if not self.before:
+            return self.rule.kappa(n, f) if isinstance(self.rule, RobustAggregator) else math.inf
+        first: Any = self.before[0]
+        kappa = replace(self, before=self.before[1:]).kappa(*first.output_counts(n, f))
+        return first.kappa_before(kappa, n, f) if hasattr(first, "kappa_before") else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         """Aggregate the vectors. Each non-finite vector is dropped and lowers f.
@@ -200,26 +185,27 @@ class Aggregation:
             ConfigError: The remaining vectors are too few, or most of their norms overflow.
         """
         vectors, context = _drop_non_finite(vectors, context)
-        if context.weights is not None:
-            context = self._checked_weights(context, vectors)
-        if context.weights is not None:
-            for component in self.before:
-                vectors = component(vectors, context)
-            return self._apply_aggregator(vectors, context)
-        n, f = len(vectors), context.f
-        plan = self._plans.get((n, f))
-        if plan is None:
-            plan = self._plans[n, f] = _Plan.of(self, n, f)
-        for component, n, f in plan.first:
+        context = self._checked(vectors, context)
+        reducer, rows = self._reducer(len(vectors), context)
+        transform, before = None, self.before
+        if reducer and before and _has_shortcut(before[-1].__class__, "column_transform"):
+            # Fuse the last two components, so that the transformed matrix is never materialized.
+            transform, before = cast("Any", before[-1]).column_transform, before[:-1]
+        for component in before:
+            n, f = component.output_counts(len(vectors), context.f)
             vectors, context = component(vectors, context), context.after(len(vectors), n, f)
             assert len(vectors) == n
-        if plan.column_rule is None:
-            return self._apply_aggregator(vectors, context)
-        if plan.last is None:
-            return by_columns(plan.column_rule, vectors)
-        # Fuse the last two components, so that the transformed matrix is never materialized.
-        rule, transform = plan.column_rule, plan.last.column_transform(vectors, context)
-        return by_columns(lambda block: rule(transform(block), True), vectors, plan.rows)
+        if reducer is None:
+            aggregate = self.rule(vectors, context)
+            if (found := np.shape(aggregate)) != vectors.shape[1:]:
+                raise ValueError(
+                    f"{self.rule} returned shape {found}, expected {vectors.shape[1:]}"
+                )
+            return np.asarray(aggregate, np.float64)
+        if transform is None:
+            return by_columns(reducer, vectors)
+        transform = transform(vectors, context)
+        return by_columns(lambda block: reducer(transform(block), True), vectors, rows)
 
     @property
     def reads_rows(self) -> bool:
@@ -229,69 +215,44 @@ class Aggregation:
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
-        if context.weights is not None:
-            context = self._checked_weights(context, rows)
-        plan = _Plan.of(self, len(rows), context.f) if context.weights is None else None
-        components = cast("tuple[ColumnwisePreAggregator, ...]", self.before)
-        transform = components[0].column_transform(rows, context) if components else np.asarray
-        if plan is None or (rule := plan.column_rule) is None:
+        context, before = self._checked(rows, context), cast("Any", self.before)
+        reducer, n = self._reducer(len(rows), context)
+        transform = before[0].column_transform(rows, context) if before else np.asarray
+        if reducer is None:
             return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
-        if isinstance(transform, Mixing) and isinstance(rule, SortedColumns):
+        if isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
             distinct, copies = transform.without_copies()
             if len(copies) <= MAX_DISTINCT:
-                transform, rule = distinct, replace(rule, copies=copies)
-        return by_columns(lambda block: rule(transform(block), True), rows, plan.rows, out)
+                transform, reducer = distinct, replace(reducer, copies=copies)
+        return by_columns(lambda block: reducer(transform(block), True), rows, n, out)
+
+    def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
+        """The aggregator's `column_reducer`, if it applies, and the number of its input vectors."""
+        if context.weights is not None or not _has_shortcut(self.rule.__class__, "column_reducer"):
+            return None, n
+        n, f = self._output_counts(n, context.f)
+        return cast("Any", self.rule).column_reducer(n, f), n
 
     def _output_counts(self, n: int, f: int) -> tuple[int, int]:
         for component in self.before:
             n, f = component.output_counts(n, f)
         return n, f
 
-    def _checked_weights(self, context: Context, vectors: Matrix) -> Context:
-        """Check the weights, and drop them if they are equal and the unweighted form applies."""
+    def _checked(self, vectors: Matrix, context: Context) -> Context:
+        """Check n, f and the weights; drop equal weights if the unweighted aggregator applies."""
+        if context.weights is None:
+            self.check(len(vectors), context.f)
+            return context
         self.check_weighted()
-        self.check_samples(context.count(vectors), context.f)
+        require_enough(self.sample_shortfall(context.count(vectors), context.f))
         plain = context.without_equal_weights()
         # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
         return context if plain is context or self.shortfall(len(vectors), plain.f) else plain
 
-    def _apply_aggregator(
-        self, vectors: NDArray[np.floating], context: Context
-    ) -> NDArray[np.float64]:
-        aggregate = self.rule(vectors, context)
-        if np.shape(aggregate) != (shape := vectors.shape[1:]):
-            raise ValueError(f"{self.rule} returned shape {np.shape(aggregate)}, expected {shape}")
-        return np.asarray(aggregate, np.float64)
 
-
-@dataclass(frozen=True, slots=True)
-class _Plan:
-    """The steps that aggregate n vectors, f of them Byzantine.
-
-    Args:
-        first: The pre-aggregators that run on whole vectors, each with its output n and f.
-        last: The pre-aggregator that runs block by block, just before `column_rule`.
-        column_rule: The aggregator, if it can run block by block.
-        rows: The number of vectors that the aggregator receives.
-    """
-
-    first: tuple[tuple[PreAggregator, int, int], ...]
-    last: ColumnwisePreAggregator | None
-    column_rule: ColumnRule | None
-    rows: int
-
-    @classmethod
-    def of(cls, aggregation: Aggregation, n: int, f: int) -> "_Plan":
-        aggregation.check(n, f)
-        first, last, column_rule = [], None, None
-        for component in aggregation.before:
-            n, f = component.output_counts(n, f)
-            first.append((component, n, f))
-        if has_shortcut(type(aggregation.rule), "__call__", "column_rule"):
-            column_rule = cast("CoordinatewiseAggregator", aggregation.rule).column_rule(n, f)
-            if first and has_shortcut(type(first[-1][0]), "__call__", "column_transform"):
-                last = cast("ColumnwisePreAggregator", first.pop()[0])
-        return cls(tuple(first), last, column_rule, n)
+@cache  # called in every round
+def _has_shortcut(component: Any, shortcut: str) -> bool:
+    return has_shortcut(component, "__call__", shortcut)
 
 
 def _drop_non_finite(
@@ -322,19 +283,19 @@ def finite_rows(vectors: NDArray[np.floating]) -> NDArray[np.bool_]:
     return finite
 
 
-def _unweighted_because(component: Any) -> str | None:
+def _weights_objection(component: Any) -> str | None:
     """The reason why a component has no weighted version, and the fix; None if it has one."""
     match component:
         case MultiKrum(select=int()):
-            return "select is a number of vectors; remove it"
+            return "select counts vectors, not samples; remove it"
         case TrimmedMean(trim=int()) | Phocas(trim=int()):
-            return "an integer trim is a number of vectors; use a fraction or remove it"
+            return "an integer trim counts vectors, not samples; use a fraction or remove it"
         case Bulyan():
             return "it selects one vector at a time; use multi-krum"
         case MDA(exact=True) | SMEA():
             return "it selects a subset of whole devices; use caf, or mda with exact = false"
         case Bucketing():
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
-    is_declared = has_shortcut(component.__class__, "__call__", "uses_weights")
+    is_declared = _has_shortcut(component.__class__, "uses_weights")
     fix = "its class must use context.weights and set uses_weights = True"
     return None if is_declared and component.uses_weights else fix

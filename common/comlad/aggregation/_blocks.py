@@ -6,7 +6,6 @@ do not depend on the number of threads, so the results are bitwise reproducible.
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache, reduce
 from itertools import pairwise
 from operator import iadd
@@ -33,7 +32,11 @@ _ALIGNED = 64
 # The pages of memory-mapped vectors are released each time this many columns have been read.
 _RELEASED = 2**20
 
+Floats = NDArray[np.float64]
+Indices = NDArray[np.int64]
 _Result = TypeVar("_Result")
+# Pools are reused across rounds, because starting threads adds 10% to the work.
+_pool = cache(lasting_pool)
 
 
 class Rows:
@@ -154,11 +157,5 @@ def _map(
     # With many rows, batching would keep too many n × n results in memory.
     length = min(math.ceil(len(blocks) / workers), _BATCH) if len(vectors) <= _FEW else 1
     batches = [blocks[start : start + length] for start in range(0, len(blocks), length)]
-    for results in _pool(workers)().map(work, batches):
+    for results in _pool(workers, "aggregation")().map(work, batches):
         yield from results
-
-
-@cache
-def _pool(workers: int) -> Callable[[], ThreadPoolExecutor]:
-    """A pool that is reused across rounds, because starting threads adds 10% to the work."""
-    return lasting_pool(workers, "aggregation")

@@ -1,4 +1,4 @@
-"""Bucketing."""
+"""Bucketing, which averages random groups of vectors before the aggregator."""
 
 from dataclasses import dataclass
 
@@ -6,11 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Matrix, by_columns
-from comlad.aggregation._protocol import (
-    ColumnTransform,
-    Context,
-    checked_count,
-)
+from comlad.aggregation._protocol import ColumnTransform, Context, checked_count
 from comlad.config import require
 
 

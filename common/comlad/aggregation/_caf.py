@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,7 +26,7 @@ class CAF(NeedsHonestMajority):
     Requires n > 2f. Vectors whose squared norm overflows start with weight 0.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """2f/(n − 3f) · (1 + √(2(1 + ρ)))², where ρ = f/(n − 2f); infinite for n ≤ 3f.
@@ -35,11 +34,11 @@ class CAF(NeedsHonestMajority):
         Let λ_H be the top eigenvalue of the honest vectors, which is at most their variance. A step
         removes weight from each vector in proportion to c_i τ_i. If every step removed more
         Byzantine than honest weight, less than 2f would be removed in total and the loop would
-        never end. In the first step that does not, the honest terms make up at least half of Σ c_i
-        τ_i = λ Σ c_i. They sum to at most (n − f)λ_H + (Σ of the Byzantine c_i) · λ, because the
-        mean of a subset with relative weight p is within √(λ(1 − p)/p) of µ along v. At least as
-        much Byzantine as honest weight has been removed so far, so λ ≤ 2(n − f)λ_H/(n − 2f), which
-        also bounds the lowest λ. The weights at the lowest λ sum to more than n − 2f, and the
+        never end. In the first step that does not, the honest terms make up at least half of
+        Σ c_i τ_i = λ Σ c_i. They sum to at most (n − f)λ_H + (Σ of the Byzantine c_i) · λ, because
+        the mean of a subset with relative weight p is within √(λ(1 − p)/p) of µ along v. At least
+        as much Byzantine as honest weight has been removed so far, so λ ≤ 2(n − f)λ_H/(n − 2f),
+        which also bounds the lowest λ. The weights at the lowest λ sum to more than n − 2f, and the
         honest ones to more than n − 3f. They therefore overlap with uniform weights on the honest
         vectors by s > (n − 3f)/(n − f), and ‖µ − x̄‖ ≤ √((1 − s)/s) (√λ + √λ_H).
         """

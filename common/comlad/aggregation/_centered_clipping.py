@@ -1,7 +1,6 @@
 """Centered clipping."""
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,12 +36,11 @@ class CenteredClipping(NeedsHonestMajority):
     radius: float | None = None
     iterations: int = 3
 
-    uses_previous: ClassVar[bool] = True
-    uses_weights: ClassVar[bool] = True
+    uses_previous = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
-        if self.radius is not None:
-            require(self.radius > 0, "radius", self.radius, "must be positive")
+        require(self.radius is None or self.radius > 0, "radius", self.radius, "must be positive")
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:

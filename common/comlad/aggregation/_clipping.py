@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,20 +15,17 @@ from comlad.aggregation._protocol import (
     ColumnTransform,
     Context,
     NeedsHonestMajority,
+    NeedsOneVector,
     checked_count,
-    unmet,
 )
 from comlad.config import require
 
 
 class _Clipper(ABC):
-    """A pre-aggregator that scales vectors down to a norm limit; an infinite norm gives 0."""
+    """Scales vectors down to a norm limit; a vector with an infinite norm becomes 0."""
 
     __slots__ = ()
-    uses_weights: ClassVar[bool] = True
-
-    @abstractmethod
-    def shortfall(self, n: int, f: int) -> str | None: ...
+    uses_weights = True
 
     @abstractmethod
     def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float: ...
@@ -49,7 +46,7 @@ class _Clipper(ABC):
 
 
 @dataclass(frozen=True, slots=True)
-class Clipping(_Clipper):
+class Clipping(NeedsOneVector, _Clipper):
     """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
     x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest
@@ -68,9 +65,6 @@ class Clipping(_Clipper):
         is_valid = not isinstance(self.limit, str) and 0 < self.limit < math.inf
         requirement = 'must be a positive number or "median"'
         require(is_valid or self.limit == "median", "limit", self.limit, requirement)
-
-    def shortfall(self, n: int, f: int) -> str | None:
-        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
 
     def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float:
         return float(np.median(row_norms)) if self.limit == "median" else self.limit
@@ -96,15 +90,15 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
         squared error is at most (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖². Choosing a = c/(κ(n − f − c))
         gives (κ + c/(n − f − c))V.
         """
-        clipped = _most_clipped(n, f)
+        clipped = _clipped_count(n, f)
         return kappa + clipped / (n - f - clipped)
 
     def _limit(self, row_norms: NDArray[np.float64], context: Context) -> float:
         n = context.count(row_norms)
-        rank = n - _most_clipped(n, context.f) - 1
+        rank = n - _clipped_count(n, context.f) - 1
         return float(order_statistic(row_norms, context.weights, rank))
 
 
-def _most_clipped(n: int, f: int) -> int:
+def _clipped_count(n: int, f: int) -> int:
     """k, in integer arithmetic. Fewer vectors are clipped if several norms equal the limit."""
     return 2 * f * (n - f) // n

@@ -25,29 +25,29 @@ class Conflicts:
     def first_clique(self, size: int) -> list[int] | None:
         """The first clique of `size` vertices in lexicographic order; None if there is none."""
         budget = len(self._of) - size
-        left_out = self.cover(budget)
-        if left_out is None:
+        outside = self.cover(budget)
+        if outside is None:
             return None
         clique: list[int] = []
-        chosen = gone = 0
+        chosen = removed = 0
         for vertex, conflicts in enumerate(self._of):
             if len(clique) == size:
                 break
-            if gone >> vertex & 1:
+            if removed >> vertex & 1:
                 continue
-            # The complement of `left_out` is a clique that extends the chosen vertices.
+            # The complement of `outside` is a clique that extends the chosen vertices.
             # Search again only if that clique lacks this vertex.
-            if left_out >> vertex & 1:
-                others = gone | conflicts
+            if outside >> vertex & 1:
+                others = removed | conflicts
                 rest = self._all & ~(chosen | 1 << vertex | others)
                 cover = self._cover(rest, budget - others.bit_count())
                 if cover is None:
-                    gone |= 1 << vertex
+                    removed |= 1 << vertex
                     continue
-                left_out = others | cover
+                outside = others | cover
             clique.append(vertex)
             chosen |= 1 << vertex
-            gone |= conflicts
+            removed |= conflicts
         return clique
 
     def _cover(self, among: int, budget: int) -> int | None:
@@ -93,9 +93,9 @@ class Conflicts:
                 if count == 0:
                     among ^= bit
                 elif count > budget or count == 1:
-                    gone = bit if count > budget else neighbors
-                    forced |= gone
-                    among &= ~gone
+                    removed = bit if count > budget else neighbors
+                    forced |= removed
+                    among &= ~removed
                     budget -= 1
                     again = True
                     if budget < 0:

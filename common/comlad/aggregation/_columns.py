@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import WIDE
 from comlad.aggregation._copies import Weights, first_copies
-from comlad.aggregation._protocol import ColumnRule
+from comlad.aggregation._protocol import ColumnReducer
 
 # Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
 Columns = NDArray[np.float64] | list[NDArray[np.floating]]
@@ -26,7 +26,7 @@ MAX_DISTINCT = 6
 
 @dataclass(frozen=True, slots=True)
 class SortedColumns:
-    """A `ColumnRule` that reduces the sorted values of each column to one number.
+    """A `ColumnReducer` that reduces the sorted values of each column to one number.
 
     Args:
         reduce: Maps sorted columns of shape (n', w) to shape (w,).
@@ -50,26 +50,36 @@ class SortedColumns:
         return self.reduce(_sort_by_network(block if may_overwrite else block.copy(), self.trim))
 
 
-def trimmed_rule(trim: int, weights: Weights | None = None) -> ColumnRule:
+def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnReducer:
     """The coordinate-wise mean after dropping `trim` values, or that weight, at each end."""
     if weights is None:
         return SortedColumns(column_means, trim)
     return lambda block, may_overwrite=False: _trimmed_means(*_sort_weighted(block, weights), trim)
 
 
-def median_rule(n: int, weights: Weights | None = None) -> ColumnRule:
+def median_reducer(n: int, weights: Weights | None = None) -> ColumnReducer:
     """The coordinate-wise median of n vectors, or of vectors with total weight n."""
-    trim = (n - 1) // 2
-    return SortedColumns(column_medians, trim) if weights is None else trimmed_rule(trim, weights)
+    if weights is None:
+        return SortedColumns(column_medians, (n - 1) // 2)
+    return trimmed_mean_reducer((n - 1) // 2, weights)
 
 
-def weighted_mean_around(
-    block: NDArray[np.floating], weights: Weights, trim: int, count: int
-) -> NDArray[np.float64]:
-    """Average the `count` copies nearest to each column's trimmed mean; ties go to the smaller."""
-    distances = np.abs(block - trimmed_rule(trim, weights)(block))
-    shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
-    return np.asarray(np.einsum("ji,ij->j", shares, block))
+def mean_around_reducer(
+    center: Callable[[Columns], NDArray[np.float64]], trim: int, count: int, weights: Weights | None
+) -> ColumnReducer:
+    """The mean of the `count` values nearest to each column's center; ties go to the smaller value.
+
+    `center` is `column_means` or `column_medians`. It ignores `trim` values at each end.
+    """
+    if weights is None:
+        return SortedColumns(lambda x: _means_of_nearest(x, center(x[trim : len(x) - trim]), count))
+
+    def reduce(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:
+        distances = np.abs(block - trimmed_mean_reducer(trim, weights)(block))
+        shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
+        return np.asarray(np.einsum("ji,ij->j", shares, block))
+
+    return reduce
 
 
 def column_means(columns: Columns) -> NDArray[np.float64]:
@@ -89,15 +99,7 @@ def column_medians(columns: Columns) -> NDArray[np.float64]:
     return low if len(columns) % 2 else 0.5 * low + 0.5 * high  # their sum could overflow
 
 
-def mean_around_median(columns: Columns, count: int) -> NDArray[np.float64]:
-    """The mean of the `count` values nearest to the median, for each sorted column."""
-    return means_of_nearest(columns, column_medians(columns), count)
-
-
-def means_of_nearest(
-    columns: Columns, centers: NDArray[np.float64], count: int
-) -> NDArray[np.float64]:
-    """Average the `count` values nearest to each sorted column's center; ties go to the smaller."""
+def _means_of_nearest(columns: Columns, centers: NDArray[Any], count: int) -> NDArray[np.float64]:
     columns = np.asarray(columns, np.float64)
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
     # nearer one can be included.
@@ -105,11 +107,10 @@ def means_of_nearest(
     lesser, greater = columns[:spare], columns[count:]
     less = centers - lesser <= greater - centers
     if count < spare:
-        among = np.ones(columns.shape, dtype=bool)
-        among[:spare] &= less
-        among[count:] &= ~less
-        few: NDArray[np.float64] = np.einsum("ij->j", np.where(among, columns, 0))
-        return few / count
+        included = np.ones(columns.shape, dtype=bool)
+        included[:spare] &= less
+        included[count:] &= ~less
+        return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
     # At least half of the values are included: one of each pair, and all unpaired values.
     nearer = np.where(less, lesser, greater)
     total: NDArray[np.float64] = np.einsum("ij->j", columns[spare:count])

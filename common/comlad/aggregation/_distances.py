@@ -33,14 +33,20 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
     """
     with np.errstate(over="ignore", invalid="ignore"):
         gram = _products(vectors)
-        if weights is None and not (_may_be_clustered(gram.diagonal()) and _are_clustered(gram)):
+        if weights is None and not _are_clustered(gram):
             return gram
         # Do not center on the mean: one huge Byzantine vector moves it so far that the
         # differences between honest vectors are lost to rounding.
         row, square = central_row(gram, weights)
         if square > _CLOSE * gram[row, row]:
             return gram
-        return _products_about(row, vectors)
+
+        def products(columns: slice) -> NDArray[np.float64]:
+            block = vectors[:, columns]
+            differences = np.subtract(block, block[row], dtype=np.float64)
+            return np.asarray(differences @ differences.T)
+
+        return sum_over_blocks(products, vectors, _width(vectors))
 
 
 def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
@@ -54,27 +60,25 @@ def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tu
 
 
 def finite_gram(
-    vectors: Matrix, weights: Weights | None = None
+    vectors: Matrix, weights: Weights | None = None, order: NDArray[np.intp] | None = None
 ) -> tuple[NDArray[np.intp], NDArray[np.float64]]:
-    """The rows whose squared norms do not overflow, and their `inner_products`."""
+    """The rows whose squared norms do not overflow, in the given order, and their Gram matrix.
+
+    Raises NormOverflowError unless these rows are the majority.
+    """
     gram = inner_products(vectors, weights)
-    rows = rows_in_range(gram, weights)
+    in_range = gram.diagonal() < _LARGEST_SQUARE
+    rows = np.flatnonzero(in_range) if order is None else order[in_range[order]]
+    kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
+    if kept <= n // 2:
+        raise NormOverflowError("the squared norms of at least half of the vectors overflow")
     return rows, gram[np.ix_(rows, rows)]
 
 
 class NormOverflowError(ConfigError):
-    """Most vectors are too large to have distances, so there is no honest majority to find."""
+    """The distances between vectors cannot be computed, because most of their norms overflow."""
 
     code: ErrorCode = "not-finite"
-
-
-def rows_in_range(gram: NDArray[np.float64], weights: Weights | None = None) -> NDArray[np.intp]:
-    """The rows whose squared norms do not overflow; raises NormOverflowError unless most do."""
-    rows = np.flatnonzero(gram.diagonal() < _LARGEST_SQUARE)
-    kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
-    if kept <= n // 2:
-        raise NormOverflowError("the squared norms of at least half of the vectors overflow")
-    return rows
 
 
 def squared_distances(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
@@ -156,17 +160,12 @@ def norms(vectors: Matrix) -> NDArray[np.float64]:
     return result
 
 
-def _may_be_clustered(squares: NDArray[np.float64]) -> bool:
-    """A fast necessary condition for `_are_clustered`; also True if a norm is not finite."""
-    # For few rows, lists are faster than arrays.
-    ascending, half = sorted(squares.tolist()), len(squares) // 2
-    # Within a cluster, norms differ by a factor of at most (1 + √_CLOSE)/(1 − √_CLOSE).
-    limits = [1.03**2 * square for square in ascending[: len(squares) - half]]
-    return not all(map(gt, ascending[half:], limits))
-
-
 def _are_clustered(gram: NDArray[np.float64]) -> bool:
     """Return True if some row is close to more than half of the rows."""
+    # Check the norms first: in a cluster, their ratio is at most (1 + √_CLOSE)/(1 − √_CLOSE).
+    ascending, half = sorted(gram.diagonal().tolist()), len(gram) // 2
+    if all(map(gt, ascending[half:], [1.03**2 * square for square in ascending])):
+        return False
     far = _squares_from(gram) > _CLOSE * gram.diagonal()[:, None]
     return bool(2 * np.count_nonzero(far, axis=1).min() < len(gram))
 
@@ -216,15 +215,6 @@ def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
 
     gram = sum_over_blocks(products, rows, _width(rows) // _PANEL * _PANEL)
     return np.where(np.tri(n, dtype=bool), gram, gram.T)
-
-
-def _products_about(row: int, vectors: Matrix) -> NDArray[np.float64]:
-    def products(columns: slice) -> NDArray[np.float64]:
-        block = vectors[:, columns]
-        differences = np.subtract(block, block[row], dtype=np.float64)
-        return np.asarray(differences @ differences.T)
-
-    return sum_over_blocks(products, vectors, _width(vectors))
 
 
 def _width(vectors: Matrix) -> int:

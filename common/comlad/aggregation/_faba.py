@@ -1,21 +1,20 @@
-"""FABA."""
+"""FABA, which repeatedly removes the vector farthest from the mean."""
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import weighted_sum
-from comlad.aggregation._copies import as_factors, of_rows
-from comlad.aggregation._distances import inner_products, rows_in_range, squared_distances_to_mean
+from comlad.aggregation._copies import as_factors
+from comlad.aggregation._distances import finite_gram, squared_distances_to_mean
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 
 @dataclass(frozen=True, slots=True)
 class FABA(NeedsHonestMajority):
-    """The mean after f removals of the vector farthest from the mean (Xia et al., IJCAI 2019).
+    """Remove the vector farthest from the mean f times, then average (Xia et al., IJCAI 2019).
 
     "FABA: An Algorithm for Fast Aggregation against Byzantine Attacks in Distributed Neural
     Networks". The mean is recomputed after each removal. Ties are broken at random.
@@ -23,7 +22,7 @@ class FABA(NeedsHonestMajority):
     Requires n > 2f.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """(f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
@@ -42,19 +41,16 @@ class FABA(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        order = context.rng.permutation(len(vectors))
-        gram = inner_products(vectors, context.weights)[np.ix_(order, order)]
         # Vectors whose norms overflow are the farthest from any mean, so they are removed first.
-        rows = rows_in_range(gram, of_rows(context.weights, order))
-        gram, order = gram[np.ix_(rows, rows)], order[rows]
-        left = as_factors(context.weights, len(vectors))[order]
-        count = sum(map(int, left.tolist()))  # a sum of floats is not exact above 2^53
+        order, gram = finite_gram(vectors, context.weights, context.rng.permutation(len(vectors)))
+        copies = as_factors(context.weights, len(vectors))[order]
+        count = sum(map(int, copies.tolist()))  # a sum of floats is not exact above 2^53
         while count > n - context.f:
             # Recompute the mean: subtracting a huge vector would leave its rounding error behind.
-            squares = squared_distances_to_mean(gram, left / count)
-            farthest = np.argmax(np.where(left, squares, -1))
+            squares = squared_distances_to_mean(gram, copies / count)
+            farthest = np.argmax(np.where(copies, squares, -1))
             # The farthest vector stays the farthest after one of its copies is removed.
-            removed = min(int(left[farthest]), count - (n - context.f))
-            left[farthest] -= removed
+            removed = min(int(copies[farthest]), count - (n - context.f))
+            copies[farthest] -= removed
             count -= removed
-        return weighted_sum(left / count, vectors, order)
+        return weighted_sum(copies / count, vectors, order)

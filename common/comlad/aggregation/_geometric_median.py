@@ -2,13 +2,13 @@
 
 import math
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns, weighted_sum
-from comlad.aggregation._columns import median_rule
+from comlad.aggregation._columns import median_reducer
 from comlad.aggregation._copies import as_factors, of_rows
 from comlad.aggregation._distances import (
     central_row,
@@ -50,17 +50,12 @@ class GeometricMedian(NeedsHonestMajority):
     smoothing: float | None = None
     start: Literal["median", "zero"] = "median"
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
-        if self.smoothing is not None:
-            require(
-                0 < self.smoothing < math.inf,
-                "smoothing",
-                self.smoothing,
-                "must be a positive number",
-            )
+        is_valid = self.smoothing is None or 0 < self.smoothing < math.inf
+        require(is_valid, "smoothing", self.smoothing, "must be a positive number")
 
     def kappa(self, n: int, f: int) -> float:
         """4(1 + f/(n − 2f))² for the exact geometric median (Allouah et al., AISTATS 2023).
@@ -72,33 +67,25 @@ class GeometricMedian(NeedsHonestMajority):
         return Median().kappa(n, f) if exact else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        checked_count(self, vectors, context)
+        n = checked_count(self, vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         row, square = central_row(gram, of_rows(context.weights, rows))
         if square == 0 and self.smoothing is None:  # more than half of the vectors are equal
             majority: NDArray[np.floating] = vectors[rows[row]]
             return majority.astype(np.float64)
         smoothing = self.smoothing or 1e-6 * math.sqrt(square)
-        distances = self._distances_to_start(vectors, context)[rows]
-        copies = as_factors(context.weights, len(vectors))[rows]
-        weights = _reweighted(copies, smoothing, distances)
-        for _ in range(self.iterations - 1):
-            # After the first step z is a weighted mean of the vectors.
-            distances = np.sqrt(squared_distances_to_mean(gram, weights))
-            former, weights = weights, _reweighted(copies, smoothing, distances)
-            if (np.abs(weights - former) <= _TOLERANCE * former).all():
-                break
-        return weighted_sum(weights, vectors, rows)
-
-    def _distances_to_start(
-        self, vectors: NDArray[np.floating], context: Context
-    ) -> NDArray[np.float64]:
         if self.start == "zero":
-            return norms(vectors)
-        median = by_columns(median_rule(context.count(vectors), context.weights), vectors)
-        return np.sqrt(squared_distances_to(vectors, median))
-
-
-def _reweighted(copies: NDArray[Any], smoothing: float, distances: NDArray[Any]) -> NDArray[Any]:
-    weights = copies / np.maximum(smoothing, distances)
-    return np.asarray(weights / weights.sum())
+            distances = norms(vectors)[rows]
+        else:
+            median = by_columns(median_reducer(n, context.weights), vectors)
+            distances = np.sqrt(squared_distances_to(vectors, median))[rows]
+        copies, weights = as_factors(context.weights, len(vectors))[rows], None
+        for _ in range(self.iterations):
+            previous, weights = weights, copies / np.maximum(smoothing, distances)
+            weights /= weights.sum()
+            if previous is not None and (np.abs(weights - previous) <= _TOLERANCE * previous).all():
+                break
+            # From now on, z is a weighted mean of the vectors.
+            distances = np.sqrt(squared_distances_to_mean(gram, weights))
+        assert weights is not None
+        return weighted_sum(weights, vectors, rows)

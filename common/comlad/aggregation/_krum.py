@@ -2,17 +2,16 @@
 
 import math
 from dataclasses import dataclass
-from functools import partial
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import SortedColumns, mean_around_median
+from comlad.aggregation._columns import column_medians, mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import squared_distances
-from comlad.aggregation._protocol import Context, checked_count, require_enough, unmet
+from comlad.aggregation._protocol import Context, checked_count, unmet
 from comlad.config import require
 
 
@@ -45,8 +44,7 @@ class _KrumScores:
 
     def _ranking(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.intp]:
         """The rows by ascending score, with ties in random order."""
-        n, weights = context.count(vectors), context.weights
-        require_enough(self.shortfall(n, context.f))
+        n, weights = checked_count(self, vectors, context), context.weights
         order = context.rng.permutation(len(vectors))
         count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
         distances = squared_distances(vectors, weights)
@@ -69,7 +67,7 @@ class Krum(_KrumScores):
     Requires n > 2f + 2, or n > 2f with n − f − 1 neighbors.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         best: NDArray[np.floating] = vectors[self._ranking(vectors, context)[0]]
@@ -89,11 +87,12 @@ class MultiKrum(_KrumScores):
 
     select: int | None = None
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
-        if self.select is not None:
-            require(self.select >= 1, "select", self.select, "must be at least 1")
+        require(
+            self.select is None or self.select >= 1, "select", self.select, "must be at least 1"
+        )
 
     def kappa(self, n: int, f: int) -> float:
         """The κ of Krum, provided that at most n − f vectors are averaged.
@@ -101,17 +100,14 @@ class MultiKrum(_KrumScores):
         The mean of the q ≤ n − f lowest scores is at most the mean of the honest scores, so Krum's
         bound also holds for the mean of ‖x_k − x̄‖² over the q selected vectors.
         """
-        return math.inf if self._count(n, f) > n - f else _KrumScores.kappa(self, n, f)
+        return math.inf if self.removed_count(n, f) < f else _KrumScores.kappa(self, n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        count = self._count(context.count(vectors), context.f)
+        count = (n := context.count(vectors)) - self.removed_count(n, context.f)
         return mean_of_first(vectors, self._ranking(vectors, context), context.weights, count)
 
     def removed_count(self, n: int, f: int) -> int:
-        return n - self._count(n, f)
-
-    def _count(self, n: int, f: int) -> int:
-        return n - f if self.select is None else min(self.select, n)
+        return f if self.select is None else max(n - self.select, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,26 +148,18 @@ class Bulyan:
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
-        selected = np.sort(order[_select(distances, context.f)])
-        mean = SortedColumns(partial(mean_around_median, count=n - 4 * context.f))
+        remaining = np.arange(n)
+        while len(remaining) > 2 * context.f:
+            count = min(max(len(remaining) - context.f - 2, 1), len(remaining) - 1)
+            best = np.argmin(_scores(distances[np.ix_(remaining, remaining)], count))
+            remaining = np.delete(remaining, best)
+        selected = np.sort(np.delete(order, remaining))
+        mean = mean_around_reducer(column_medians, 0, n - 4 * context.f, None)
         return by_columns(lambda block: mean(block[selected], True), vectors, rows=len(selected))
 
 
-def _select(distances: NDArray[np.float64], f: int) -> list[int]:
-    """Select n − 2f rows by repeatedly applying Krum."""
-    n = len(distances)
-    remaining = np.arange(n)
-    selected = []
-    for _ in range(n - 2 * f):
-        count = min(max(len(remaining) - f - 2, 1), len(remaining) - 1)
-        place = np.argmin(_scores(distances[np.ix_(remaining, remaining)], count))
-        selected.append(int(remaining[place]))
-        remaining = np.delete(remaining, place)
-    return selected
-
-
 def _scores(distances: NDArray[np.float64], count: int) -> NDArray[np.float64]:
-    """Sum each vector's `count` < n smallest squared distances to others: (n, n) to (n,)."""
+    """Sum the squared distances from each vector to its `count` < n nearest neighbors."""
     others = distances.copy()
     np.fill_diagonal(others, np.inf)
     # A full sort sums equal distances in the same order, so ties are exact.

@@ -2,14 +2,13 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns, weighted_sum
-from comlad.aggregation._columns import median_rule
-from comlad.aggregation._copies import Weights, median_of, of_rows
+from comlad.aggregation._blocks import Floats, by_columns, weighted_sum
+from comlad.aggregation._columns import median_reducer
+from comlad.aggregation._copies import as_factors, median_of
 from comlad.aggregation._distances import (
     finite_gram,
     squared_distances_to,
@@ -42,21 +41,16 @@ class MaximumCorrentropy(NeedsHonestMajority):
     bandwidth: float | None = None
     iterations: int = 50
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
-        if self.bandwidth is not None:
-            require(
-                0 < self.bandwidth < math.inf,
-                "bandwidth",
-                self.bandwidth,
-                "must be a positive number",
-            )
+        is_valid = self.bandwidth is None or 0 < self.bandwidth < math.inf
+        require(is_valid, "bandwidth", self.bandwidth, "must be a positive number")
         require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        start = by_columns(median_rule(n, context.weights), vectors)
+        start = by_columns(median_reducer(n, context.weights), vectors)
         squares = squared_distances_to(vectors, start)
         if self.bandwidth is None:
             variance = median_of(squares, context.weights)
@@ -65,24 +59,20 @@ class MaximumCorrentropy(NeedsHonestMajority):
         if variance == 0:  # most vectors are equal to the start
             return start
         rows, gram = finite_gram(vectors, context.weights)
-        copies = of_rows(context.weights, rows)
+        copies = as_factors(context.weights, len(vectors))[rows]
         weights = _kernel(squares[rows], variance, copies)
         for _ in range(self.iterations - 1):
             squares = squared_distances_to_mean(gram, weights)
-            former, weights = weights, _kernel(squares, variance, copies)
-            step = weights - former
+            previous, weights = weights, _kernel(squares, variance, copies)
+            step = weights - previous
             if step @ gram @ step <= _TOLERANCE**2 * variance:
                 break
         return weighted_sum(weights, vectors, rows)
 
 
-def _kernel(
-    squares: NDArray[np.float64], variance: float, copies: Weights | None
-) -> NDArray[np.float64]:
-    """k_i / Σ k_j."""
+def _kernel(squares: Floats, variance: float, copies: Floats) -> Floats:
+    """The normalized kernel weights k_i / Σ k_j."""
     # Divide by the kernel of the nearest vector, because all k_i could underflow.
     with np.errstate(over="ignore"):
-        kernel = np.exp((squares.min() - squares) / (2 * variance))
-    if copies is not None:
-        kernel *= copies
+        kernel = np.exp((squares.min() - squares) / (2 * variance)) * copies
     return np.asarray(kernel / kernel.sum())

@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +12,7 @@ from comlad.aggregation._distances import squared_distances
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 # The search has up to 1.47^f branches. For f = 50, the hardest graph we found took 0.6 s.
-_MOST = 50
+_MAX_F = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +33,11 @@ class MDA(NeedsHonestMajority):
 
     exact: bool = True
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def shortfall(self, n: int, f: int) -> str | None:
-        if self.exact and f > _MOST:
-            return f"exact MDA requires f ≤ {_MOST}, but f is {f}; set exact = false to approximate"
+        if self.exact and f > _MAX_F:
+            return f"exact MDA requires f ≤ {_MAX_F}, but f is {f}; set exact = false"
         return NeedsHonestMajority.shortfall(self, n, f)
 
     def kappa(self, n: int, f: int) -> float:

@@ -1,53 +1,40 @@
 """The plain mean, and the mean of the nonzero values in each coordinate."""
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns, weighted_sum
-from comlad.aggregation._protocol import (
-    ColumnRule,
-    Context,
-    checked_count,
-    unmet,
-)
+from comlad.aggregation._blocks import Floats, Indices, by_columns, weighted_sum
+from comlad.aggregation._copies import as_factors
+from comlad.aggregation._protocol import ColumnReducer, Context, NeedsOneVector, checked_count
 
 
 @dataclass(frozen=True, slots=True)
-class Mean:
+class Mean(NeedsOneVector):
     """The mean of all vectors, which is not robust ("vanilla averaging", LAD, Section VII)."""
 
-    uses_weights: ClassVar[bool] = True
-
-    def shortfall(self, n: int, f: int) -> str | None:
-        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
+    uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        checked_count(self, vectors, context)
+        n = checked_count(self, vectors, context)
         if context.weights is not None:
-            return weighted_sum(context.weights / context.count(vectors), vectors)
+            return weighted_sum(context.weights / n, vectors)
         return by_columns(_mean, vectors)
 
-    def column_rule(self, n: int, f: int) -> ColumnRule:
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return _mean
 
     def aggregate_sparse(
-        self,
-        indices: NDArray[np.int64],
-        values: NDArray[np.float64],
-        n: int,
-        dimension: int,
-        context: Context,
-    ) -> NDArray[np.float64]:
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
         if context.weights is not None:
             values = values * context.weights
         return np.bincount(indices, values, dimension) / n
 
 
 @dataclass(frozen=True, slots=True)
-class MeanOfSenders:
+class MeanOfSenders(NeedsOneVector):
     """The mean of the nonzero values in each coordinate, for sparse vectors; not robust.
 
     After top-k, most coordinates have at most one sender, and the plain mean would divide their
@@ -56,15 +43,11 @@ class MeanOfSenders:
     updates in the same way (Peng et al., arXiv 2411.19870).
     """
 
-    uses_weights: ClassVar[bool] = True
-
-    def shortfall(self, n: int, f: int) -> str | None:
-        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
+    uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         checked_count(self, vectors, context)
-        weights = np.ones(len(vectors)) if context.weights is None else context.weights
-        column = weights.astype(np.float64)[:, None]
+        column = as_factors(context.weights, len(vectors))[:, None]
 
         def mean(block: NDArray[np.floating]) -> NDArray[np.float64]:
             sums: NDArray[np.float64] = (column * block).sum(axis=0)
@@ -74,13 +57,8 @@ class MeanOfSenders:
         return by_columns(mean, vectors)
 
     def aggregate_sparse(
-        self,
-        indices: NDArray[np.int64],
-        values: NDArray[np.float64],
-        n: int,
-        dimension: int,
-        context: Context,
-    ) -> NDArray[np.float64]:
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
         weights = 1.0 if context.weights is None else context.weights
         senders = np.bincount(indices, weights * (values != 0), dimension)
         return np.bincount(indices, weights * values, dimension) / np.maximum(senders, 1)

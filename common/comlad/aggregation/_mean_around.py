@@ -2,27 +2,13 @@
 
 import math
 from dataclasses import dataclass
-from functools import partial
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import (
-    Columns,
-    SortedColumns,
-    column_means,
-    mean_around_median,
-    means_of_nearest,
-    weighted_mean_around,
-)
-from comlad.aggregation._protocol import (
-    ColumnRule,
-    Context,
-    NeedsHonestMajority,
-    checked_count,
-)
+from comlad.aggregation._columns import column_means, column_medians, mean_around_reducer
+from comlad.aggregation._protocol import ColumnReducer, Context, NeedsHonestMajority, checked_count
 from comlad.aggregation._trimmed_mean import Median, TrimmedMean, Trimming
 
 
@@ -34,7 +20,7 @@ class MeanAroundMedian(NeedsHonestMajority):
     value; in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the median)."""
@@ -42,13 +28,11 @@ class MeanAroundMedian(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n, f = checked_count(self, vectors, context), context.f
-        if (weights := context.weights) is None:
-            return by_columns(self.column_rule(n, f), vectors)
-        mean = partial(weighted_mean_around, weights=weights, trim=(n - 1) // 2, count=n - f)
-        return by_columns(mean, vectors)
+        reducer = mean_around_reducer(column_medians, (n - 1) // 2, n - f, context.weights)
+        return by_columns(reducer, vectors)
 
-    def column_rule(self, n: int, f: int) -> ColumnRule:
-        return SortedColumns(partial(mean_around_median, count=n - f))
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return mean_around_reducer(column_medians, (n - 1) // 2, n - f, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,27 +44,19 @@ class Phocas(Trimming):
     robustness guarantee requires b ≥ f.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
         return _kappa(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n, f = checked_count(self, vectors, context), context.f
-        if (weights := context.weights) is None:
-            return by_columns(self.column_rule(n, f), vectors)
-        trim = self.removed_count(n, f)
-        mean = partial(weighted_mean_around, weights=weights, trim=trim, count=n - trim)
-        return by_columns(mean, vectors)
+        b = self.removed_count(n := checked_count(self, vectors, context), context.f)
+        return by_columns(mean_around_reducer(column_means, b, n - b, context.weights), vectors)
 
-    def column_rule(self, n: int, f: int) -> ColumnRule:
-        return SortedColumns(partial(_mean_around_trimmed_mean, trim=self.removed_count(n, f)))
-
-
-def _mean_around_trimmed_mean(columns: Columns, trim: int) -> NDArray[np.float64]:
-    count = len(columns) - trim
-    return means_of_nearest(columns, column_means(columns[trim:count]), count)
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        b = self.removed_count(n, f)
+        return mean_around_reducer(column_means, b, n - b, None)
 
 
 def _kappa(kappa: float, n: int, f: int) -> float:

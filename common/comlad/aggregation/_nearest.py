@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,8 +33,8 @@ class MoNNA(NeedsHonestMajority):
     It has no κ, because κ must hold for every set of n − f vectors. If the trusted vector x_t is
     honest, then ‖aggregate − x̄‖² ≤ 4f · V, where V is the mean of ‖x_i − x̄‖² over the honest
     vectors. Proof: k ≤ f Byzantine vectors replace k honest x_j and are no farther from x_t. So
-    (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖, summed over the replaced vectors. This is at most 2√(k
-    Σ‖x_j − x_t‖²), summed over all honest vectors, and
+    (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖, summed over the replaced vectors. This is at most
+    2√(k Σ‖x_j − x_t‖²), summed over all honest vectors, and
     Σ‖x_j − x_t‖² = (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
 
     Args:
@@ -44,7 +43,7 @@ class MoNNA(NeedsHonestMajority):
 
     trusted: int
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
         require(self.trusted >= 0, "trusted", self.trusted, "must be a device ID")
@@ -52,16 +51,13 @@ class MoNNA(NeedsHonestMajority):
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
-        trusted = vectors[self._row(context.devices)]
+        if context.devices is None:
+            raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
+        if self.trusted not in context.devices:
+            require_enough(f"there is no vector from the trusted device {self.trusted}")
+        trusted = vectors[context.devices.index(self.trusted)]
         nearest = np.argsort(squared_distances_to(vectors, trusted)[order], kind="stable")
         return mean_of_first(vectors, order[nearest], context.weights, n - context.f)
-
-    def _row(self, devices: tuple[int, ...] | None) -> int:
-        if devices is None:
-            raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
-        if self.trusted not in devices:
-            require_enough(f"there is no vector from the trusted device {self.trusted}")
-        return devices.index(self.trusted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +78,10 @@ class NormThresholding:
 
     beta: float | None = None
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def __post_init__(self) -> None:
-        if self.beta is not None:
-            require(0 <= self.beta < 1, "beta", self.beta, "must be in [0, 1)")
+        require(0 <= (self.beta or 0) < 1, "beta", self.beta, "must be in [0, 1)")
 
     def kept_count(self, n: int, f: int) -> int:
         if self.beta is None:

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,12 +10,7 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Matrix, by_columns
 from comlad.aggregation._copies import first_copies
 from comlad.aggregation._distances import distance_order
-from comlad.aggregation._protocol import (
-    ColumnTransform,
-    Context,
-    checked_count,
-    unmet,
-)
+from comlad.aggregation._protocol import ColumnTransform, Context, checked_count, unmet
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +21,7 @@ class NearestNeighborMixing:
     Ties are broken at random rather than by device ID, which an attacker may have chosen.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if 0 <= f < n else unmet(self, "n > f", n, f)
@@ -54,12 +48,10 @@ class NearestNeighborMixing:
         count, distances = n - context.f, distance_order(vectors, context.weights)
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         if context.weights is None:
-            weights = _smallest(distances, count, order) * vectors.dtype.type(1 / count)
-        else:
-            drawn = order()
-            nearest = drawn[np.argsort(distances[:, drawn], kind="stable")]
-            weights = (first_copies(nearest, context.weights, count) / count).astype(vectors.dtype)
-        return Mixing(weights)
+            return Mixing(_smallest(distances, count, order) * vectors.dtype.type(1 / count))
+        drawn = order()
+        nearest = drawn[np.argsort(distances[:, drawn], kind="stable")]
+        return Mixing((first_copies(nearest, context.weights, count) / count).astype(vectors.dtype))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -85,9 +77,7 @@ def _smallest(
     distances: NDArray[np.float64], count: int, draw_order: Callable[[], NDArray[np.intp]]
 ) -> NDArray[np.bool_]:
     """Mark the `count` smallest values of every row, breaking ties in a random order."""
-    partitioned = distances.copy()
-    partitioned.partition(count - 1, axis=1)
-    thresholds = partitioned[:, count - 1, None]
+    thresholds = np.partition(distances, count - 1, axis=1)[:, count - 1, None]
     smallest: NDArray[np.bool_] = distances <= thresholds
     if np.count_nonzero(smallest) == count * len(smallest):
         return smallest

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, replace
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Matrix
+from comlad.aggregation._blocks import Floats, Indices
 from comlad.errors import ConfigError
 
 
@@ -21,7 +21,7 @@ class Context:
         generator: The source of `rng`: a generator, or a function that lazily creates one and
             returns the same object on every call.
         devices: The device ID of each row; None after rows have been merged.
-        previous: The previous aggregate, shape (Q,). None in the first step, and unless a component
+        previous: The previous aggregate, shape (Q,). None in the first step, or if no component
             sets `uses_previous`.
         weights: The number of samples behind each row, shape (n,); a row with weight w counts as w
             copies. None unless every component sets `uses_weights`.
@@ -50,7 +50,7 @@ class Context:
 
     def after(self, rows: int, n: int, f: int) -> "Context":
         """The context after a pre-aggregator maps `rows` vectors to n, f of them Byzantine."""
-        if n == rows and f == self.f:
+        if self.weights is not None or (n == rows and f == self.f):
             return self
         return replace(self, f=f, devices=self.devices if n == rows else None)
 
@@ -62,10 +62,12 @@ ColumnTransform = Callable[[NDArray[np.floating]], NDArray[np.floating]]
 class Aggregator(Protocol):
     """An aggregator: a frozen dataclass whose fields are its parameters.
 
-    Three members are optional. With `uses_previous = True`, the server keeps the last aggregate and
-    passes it as `context.previous`. With `uses_weights = True`, the aggregator must use
-    `context.weights`, and `shortfall` receives W and F as n and f. If `removed_count(n, f)` returns
-    less than f, the user gets a warning.
+    These members are optional:
+
+    - `uses_previous = True`: the server passes the last aggregate as `context.previous`.
+    - `uses_weights = True`: the aggregator uses `context.weights`; `shortfall` receives W and F.
+    - `removed_count(n, f)`: the number of outliers that it removes; fewer than f cause a warning.
+    - `column_reducer(n, f)`: a `ColumnReducer`, if it treats each coordinate independently.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -83,7 +85,15 @@ class Aggregator(Protocol):
 
 
 class PreAggregator(Protocol):
-    """A transformation of the vectors before the aggregator; also a frozen dataclass."""
+    """A transformation of the vectors before the aggregator; also a frozen dataclass.
+
+    These members are optional, as are `uses_previous` and `uses_weights` (see `Aggregator`):
+
+    - `kappa_before(kappa, n, f)`: the combined κ, given the aggregator's κ for the output vectors.
+    - `column_transform(vectors, context)`: a `ColumnTransform` for these vectors, which avoids
+      materializing the output. It is used only before a coordinate-wise aggregator, which needs no
+      random numbers, so it may skip random draws.
+    """
 
     def shortfall(self, n: int, f: int) -> str | None:
         """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
@@ -99,32 +109,13 @@ class PreAggregator(Protocol):
         """The transformed vectors, shape (n', Q), with the same dtype."""
 
 
-class ColumnRule(Protocol):
+class ColumnReducer(Protocol):
     """A function that aggregates a block of columns; it may run in several threads at once."""
 
     def __call__(
         self, block: NDArray[np.floating], may_overwrite: bool = False
     ) -> NDArray[np.float64]:
         """Aggregate a block of shape (n, w) into shape (w,)."""
-
-
-class CoordinatewiseAggregator(Protocol):
-    """An aggregator that treats each coordinate independently."""
-
-    def column_rule(self, n: int, f: int) -> ColumnRule:
-        """The block function for n vectors, f of them Byzantine; assumes no `shortfall`."""
-
-
-@runtime_checkable
-class ColumnwisePreAggregator(Protocol):
-    """A pre-aggregator that can transform one block of columns at a time.
-
-    Before a coordinate-wise aggregator, this avoids materializing the transformed matrix. Such an
-    aggregator uses no random numbers, so the transformation may skip draws that it does not need.
-    """
-
-    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        """The function that transforms any block of columns of these vectors."""
 
 
 @runtime_checkable
@@ -137,14 +128,6 @@ class RobustAggregator(Protocol):
 
     def kappa(self, n: int, f: int) -> float:
         """κ for n vectors, f of them Byzantine; infinite if none is proven."""
-
-
-@runtime_checkable
-class RobustPreAggregator(Protocol):
-    """A pre-aggregator that has a proven κ when combined with any robust aggregator."""
-
-    def kappa_before(self, kappa: float, n: int, f: int) -> float:
-        """The combined κ, given the aggregator's `kappa` for the transformed vectors."""
 
 
 @runtime_checkable
@@ -164,13 +147,8 @@ class SparseAggregator(Protocol):
     """
 
     def aggregate_sparse(
-        self,
-        indices: NDArray[np.int64],
-        values: NDArray[np.float64],
-        n: int,
-        dimension: int,
-        context: Context,
-    ) -> NDArray[np.float64]:
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
         """Aggregate n sparse vectors into shape (Q,); assumes no `shortfall`.
 
         Args:
@@ -192,6 +170,15 @@ class NeedsHonestMajority:
         return None if 0 <= 2 * f < n else unmet(self, "n > 2f", n, f)
 
 
+class NeedsOneVector:
+    """A base class for components that work for any n ≥ 1, regardless of f."""
+
+    __slots__ = ()
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
+
+
 def unmet(component: object, requirement: str, n: int, f: int) -> str:
     """The `shortfall` of a component whose requirement on n and f does not hold."""
     found = f"there are n = {n} vectors and f = {f} may be Byzantine"
@@ -199,12 +186,12 @@ def unmet(component: object, requirement: str, n: int, f: int) -> str:
 
 
 def require_enough(shortfall: str | None) -> None:
-    """Raise a shortfall, if there is one, as a ConfigError."""
+    """Raise a ConfigError with the reason, unless it is None."""
     if shortfall is not None:
         raise ConfigError(shortfall, code="too-few-replies")
 
 
-def checked_count(component: Aggregator | PreAggregator, vectors: Sized, context: Context) -> int:
+def checked_count(component: Any, vectors: Sized, context: Context) -> int:
     """Return `context.count(vectors)`, or raise ConfigError if the component requires more."""
     n = context.count(vectors)
     require_enough(component.shortfall(n, context.f))

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import weighted_sum
-from comlad.aggregation._distances import inner_products, rows_in_range
+from comlad.aggregation._copies import mean_of_first
+from comlad.aggregation._distances import finite_gram
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 
 # Limits on the number of subsets, and on that number times size², for a search of a few seconds.
@@ -50,13 +50,10 @@ class SMEA(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        order = context.rng.permutation(n)
-        gram = inner_products(vectors)[np.ix_(order, order)]
         # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
-        rows = rows_in_range(gram)
-        gram, order = gram[np.ix_(rows, rows)], order[rows]
-        chosen = order[_smallest_eigenvalue(gram, min(n - context.f, len(rows)))]
-        return weighted_sum(np.full(len(chosen), 1 / len(chosen)), vectors, chosen)
+        order, gram = finite_gram(vectors, None, context.rng.permutation(n))
+        chosen = order[_smallest_eigenvalue(gram, min(n - context.f, len(order)))]
+        return mean_of_first(vectors, chosen, None, len(chosen))
 
 
 def _feasible(n: int, f: int) -> bool:
@@ -82,7 +79,8 @@ def _smallest_eigenvalue(gram: NDArray[np.float64], size: int) -> NDArray[np.int
         rows = order[start : start + batch]
         if bounds[rows[0]] > eigenvalues.min() * (1 + 1e-9):
             break
-        eigenvalues[rows] = _top_eigenvalues(gram, subsets[rows])
+        centered = _centered(gram[subsets[rows, :, None], subsets[rows, None, :]])
+        eigenvalues[rows] = np.maximum(np.linalg.eigvalsh(centered)[:, -1] / size, 0)
     # Eigenvalues that differ only by rounding are tied.
     return np.asarray(subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))])
 
@@ -95,12 +93,6 @@ def _along_top(gram: NDArray[np.float64]) -> NDArray[np.float64]:
     along = gram @ top
     norm = np.sqrt(max(top @ along, 0))
     return along / norm if norm > 0 else np.zeros(len(gram))
-
-
-def _top_eigenvalues(gram: NDArray[np.float64], subsets: NDArray[np.intp]) -> NDArray[np.float64]:
-    centered = _centered(gram[subsets[:, :, None], subsets[:, None, :]])
-    top: NDArray[np.float64] = np.linalg.eigvalsh(centered)[:, -1] / subsets.shape[1]
-    return np.maximum(top, 0)
 
 
 def _centered(gram: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -18,7 +18,7 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
     try:
         if _first_tensor(values) is not None:
             is_list = isinstance(values, list | tuple)
-            values = [*map(_on_host, values)] if is_list else _on_host(values)
+            values = [*map(_to_numpy, values)] if is_list else _to_numpy(values)
         array = np.asarray(values)
         return array if array.dtype == np.float32 else np.asarray(array, np.float64)
     except (TypeError, ValueError) as error:
@@ -42,7 +42,7 @@ def _first_tensor(values: object) -> Any:
     return next((item for item in items if isinstance(item, torch.Tensor)), None)
 
 
-def _on_host(value: Any) -> Any:
+def _to_numpy(value: Any) -> Any:
     if _first_tensor([value]) is None:
         return value
     tensor = value.detach().cpu()

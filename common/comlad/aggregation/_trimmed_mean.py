@@ -2,16 +2,15 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import median_rule, trimmed_rule
+from comlad.aggregation._blocks import Floats, Indices, by_columns
+from comlad.aggregation._columns import median_reducer, trimmed_mean_reducer
 from comlad.aggregation._copies import Weights
 from comlad.aggregation._protocol import (
-    ColumnRule,
+    ColumnReducer,
     Context,
     NeedsHonestMajority,
     checked_count,
@@ -32,7 +31,7 @@ class Trimming:
 
     def __post_init__(self) -> None:
         if isinstance(self.trim, float):
-            hint = "it is the fraction that is dropped at each end"
+            hint = "a decimal number is the fraction to drop at each end"
             require(0 <= self.trim < 0.5, "trim", self.trim, "must be in [0, 0.5)", hint)
         elif self.trim is not None:
             require(self.trim >= 0, "trim", self.trim, "must be at least 0")
@@ -63,7 +62,7 @@ class TrimmedMean(Trimming):
     values are zero, so b = f would leave only zeros.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """6ρ(1 + ρ) with ρ = f/(n − 2f) if b = f (Allouah et al., AISTATS 2023, Table 1)."""
@@ -74,21 +73,18 @@ class TrimmedMean(Trimming):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        return by_columns(trimmed_rule(self.removed_count(n, context.f), context.weights), vectors)
+        return by_columns(
+            trimmed_mean_reducer(self.removed_count(n, context.f), context.weights), vectors
+        )
 
-    def column_rule(self, n: int, f: int) -> ColumnRule:
-        return trimmed_rule(self.removed_count(n, f))
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return trimmed_mean_reducer(self.removed_count(n, f))
 
     def aggregate_sparse(
-        self,
-        indices: NDArray[np.int64],
-        values: NDArray[np.float64],
-        n: int,
-        dimension: int,
-        context: Context,
-    ) -> NDArray[np.float64]:
-        count = self.removed_count(n, context.f)
-        return trimmed_mean_of_sparse(indices, values, n, dimension, count, weights=context.weights)
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        trim, weights = self.removed_count(n, context.f), context.weights
+        return _sparse_trimmed_mean(indices, values, n, dimension, trim=trim, weights=weights)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +96,7 @@ class Median(NeedsHonestMajority):
     Requires n > 2f.
     """
 
-    uses_weights: ClassVar[bool] = True
+    uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
         """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
@@ -108,34 +104,21 @@ class Median(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        return by_columns(median_rule(n, context.weights), vectors)
+        return by_columns(median_reducer(n, context.weights), vectors)
 
-    def column_rule(self, n: int, f: int) -> ColumnRule:
-        return median_rule(n)
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return median_reducer(n)
 
     def aggregate_sparse(
-        self,
-        indices: NDArray[np.int64],
-        values: NDArray[np.float64],
-        n: int,
-        dimension: int,
-        context: Context,
-    ) -> NDArray[np.float64]:
-        # Trim all but the one or two middle values.
-        return trimmed_mean_of_sparse(
-            indices, values, n, dimension, (n - 1) // 2, weights=context.weights
-        )
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        trim, weights = (n - 1) // 2, context.weights  # keeps the one or two middle values
+        return _sparse_trimmed_mean(indices, values, n, dimension, trim=trim, weights=weights)
 
 
-def trimmed_mean_of_sparse(
-    indices: NDArray[np.int64],
-    values: NDArray[np.float64],
-    n: int,
-    dimension: int,
-    trim: int,
-    *,
-    weights: Weights | None = None,
-) -> NDArray[np.float64]:
+def _sparse_trimmed_mean(
+    indices: Indices, values: Floats, n: int, dimension: int, *, trim: int, weights: Weights | None
+) -> Floats:
     """The trimmed mean of sparse columns, shape (Q,), without a dense matrix.
 
     The arguments are those of `SparseAggregator.aggregate_sparse`, with 2 · trim < n. With
@@ -145,16 +128,16 @@ def trimmed_mean_of_sparse(
     if weights is not None:
         shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
         return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
-    # Trimming empties every column with at most `trim` values. Very sparse data has many.
-    may_stay = np.bincount(indices)[indices] > trim
-    groups, sizes = _sort_by_group(indices[may_stay], values[may_stay])
+    # Trimming empties every column with at most `trim` values, which is common in sparse data.
+    may_remain = np.bincount(indices)[indices] > trim
+    groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
     # The smallest values of a group are dropped only if the column has few zeros.
     left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
-    groups, sizes = groups[left], sizes[left]
+    groups, magnitudes = groups[left], magnitudes[left]
     is_first = np.ones(len(groups), bool)
     is_first[1:] = groups[1:] != groups[:-1]
     # np.add.reduceat would sum in a different order.
-    sums = np.bincount(is_first.cumsum() - 1, sizes)
+    sums = np.bincount(is_first.cumsum() - 1, magnitudes)
     columns, are_negative = np.divmod(groups[is_first], 2)
     # Write only the columns that have values, so that untouched pages need no memory.
     total = np.zeros(dimension)
@@ -166,7 +149,7 @@ def trimmed_mean_of_sparse(
 
 
 def _kept_weights(
-    columns: NDArray[np.int64], values: NDArray[np.float64], weights: Weights, total: int, trim: int
+    columns: Indices, values: NDArray[np.float64], weights: Weights, total: int, trim: int
 ) -> Weights:
     """The weight that each value keeps after both signs are trimmed from the outside in."""
     groups = 2 * columns + (values < 0)
@@ -179,7 +162,7 @@ def _kept_weights(
     return kept
 
 
-def _has_larger(groups: NDArray[np.int64], count: int) -> NDArray[np.bool_]:
+def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
     """Mark the sorted values that have `count` larger ones in their group."""
     has_larger = np.zeros(len(groups), bool)
     has_larger[count:] = groups[count:] == groups[: max(len(groups) - count, 0)]
@@ -187,8 +170,8 @@ def _has_larger(groups: NDArray[np.int64], count: int) -> NDArray[np.bool_]:
 
 
 def _sort_by_group(
-    columns: NDArray[np.int64], values: NDArray[np.float64]
-) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+    columns: Indices, values: NDArray[np.float64]
+) -> tuple[Indices, NDArray[np.float64]]:
     """Sort values by column, then by sign, then by descending magnitude.
 
     Returns:
@@ -197,9 +180,9 @@ def _sort_by_group(
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)
     if not (singles == values).all() or columns.max(initial=0) >= 2**31:
-        groups, sizes = 2 * columns + (values < 0), np.abs(values)
-        order = np.lexsort((-sizes, groups))
-        return groups[order], sizes[order]
+        groups, magnitudes = 2 * columns + (values < 0), np.abs(values)
+        order = np.lexsort((-magnitudes, groups))
+        return groups[order], magnitudes[order]
     # Sorting integers is many times faster. For float32, group and magnitude fit into one integer,
     # because the top bit of a float is its sign and the other bits order like its magnitude.
     keys = columns << 32 | singles.view(np.uint32) ^ np.uint32(2**31 - 1)

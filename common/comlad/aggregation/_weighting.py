@@ -20,7 +20,7 @@ from comlad.errors import ConfigError
 SAMPLE_COUNT = "an integer from 1 to 2^53"
 
 _REMEDY = "set `samples` to certified counts, or set `cap` to limit each weight"
-_NAMED = 10  # the maximum number of devices that get the same warning
+_MAX_REPEATS = 10  # the maximum number of devices that get the same warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Weighting:
     Args:
         weights: The weight of each device, by ID or name.
         tolerate: The fraction of the samples, or the number of devices, that may be Byzantine. A
-            number covers the largest devices.
+            number assumes that the largest devices are the Byzantine ones.
         overstated: The reported and the certified count of each device that reports too many
             samples.
         noun: The word for a device in messages.
@@ -46,13 +46,13 @@ class Weighting:
     @classmethod
     def of(
         cls,
-        stated: Mapping[Any, int],
+        reported: Mapping[Any, int],
         tolerate: int | float,
         certified: Mapping[Any, int] | None = None,
         cap: float | None = None,
         *,
         noun: str = "device",
-        are_true: bool = False,
+        are_measured: bool = False,
     ) -> "Weighting":
         """Weight each device by the minimum of its reported and its certified sample count.
 
@@ -60,15 +60,17 @@ class Weighting:
             cap: The maximum fraction of the weight for one device. Weights are truncated at the
                 largest t with t ≤ cap · Σ min(w_i, t) (Portnoy, Tirosh and Hendler,
                 arXiv 2004.04986).
-            are_true: True if the counts were measured rather than reported by the devices.
+            are_measured: True if the counts were measured rather than reported by the devices.
         """
         certified = certified or {}
-        over = {i: (stated[i], most) for i, most in certified.items() if stated.get(i, 0) > most}
-        weights = {**certified, **{i: count for i, count in stated.items() if i not in over}}
+        over = {
+            i: (reported[i], most) for i, most in certified.items() if reported.get(i, 0) > most
+        }
+        weights = {**certified, **{i: count for i, count in reported.items() if i not in over}}
         if cap is not None and weights:
             limit = _truncation(weights.values(), cap)
             weights = {device: min(weight, limit) for device, weight in weights.items()}
-        is_unbounded = not (are_true or certified or cap)
+        is_unbounded = not (are_measured or certified or cap)
         return cls(dict(sorted(weights.items())), tolerate, over, noun, is_unbounded)
 
     @property
@@ -123,35 +125,32 @@ class Weighting:
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
         """The devices whose weight exceeds F, or half of the total if the aggregator ignores F."""
-        limit = self._withstood(aggregation)
-        if limit is None:
+        if (limit := self._tolerated_weight(aggregation)) is None:
             limit = (self.total - 1) // 2
         return [device for device, weight in self.weights.items() if weight > limit]
 
     def warnings(self, aggregation: Aggregation) -> list[str]:
         """Warn about devices that overstate their samples or are too large to defend against."""
         overstated = [
-            f"{self.noun} {device} reports {stated:,} samples but is certified for only {most:,}"
-            for device, (stated, most) in self.overstated.items()
+            f"{self.noun} {device} reports {reported:,} samples but is certified for only {most:,}"
+            for device, (reported, most) in self.overstated.items()
         ]
         if aggregation == Aggregation(Mean()) or not self.weights:  # nobody expects protection
-            return _first(overstated)
+            return _truncated(overstated)
         general = [aggregation.warning(self.total, self.byzantine(), "samples")]
         if self.is_unbounded:
-            general.append(
-                f"a {self.noun} can gain any weight by overstating its samples; {_REMEDY}"
-            )
+            general.append(f"any {self.noun} can overstate its samples to gain weight; {_REMEDY}")
         limit = "which is at least half"
-        if (withstood := self._withstood(aggregation)) is not None:
-            limit = f"more than the {self._percent(withstood)} that may be Byzantine"
+        if (tolerated := self._tolerated_weight(aggregation)) is not None:
+            limit = f"more than the {self._percent(tolerated)} that may be Byzantine"
         unprotected = [
             f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
             f"{limit}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
-        return [*filter(None, general), *_first(overstated), *_first(unprotected)]
+        return [*filter(None, general), *_truncated(overstated), *_truncated(unprotected)]
 
-    def _withstood(self, aggregation: Aggregation) -> int | None:
+    def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
         """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
         if aggregation.uses_f:
             return self.byzantine() if self.tolerate else None
@@ -191,6 +190,10 @@ def _truncation(weights: Collection[int], cap: float) -> int:
     return max(bisect_left(range(1, max(weights) + 1), True, key=exceeds), 1)
 
 
-def _first(warnings: list[str]) -> list[str]:
-    more = len(warnings) - _NAMED
-    return [*warnings[:_NAMED], f"{more} similar warnings are not shown"] if more > 0 else warnings
+def _truncated(warnings: list[str]) -> list[str]:
+    more = len(warnings) - _MAX_REPEATS
+    return (
+        [*warnings[:_MAX_REPEATS], f"{more} similar warnings are not shown"]
+        if more > 0
+        else warnings
+    )

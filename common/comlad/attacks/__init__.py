@@ -18,9 +18,7 @@ from comlad.attacks._protocol import (
     ChecksDevices,
     PoisonsData,
     ReportsNoEffect,
-    ScalesOwnVector,
     StatefulAttack,
-    UsesHonestVectors,
     View,
 )
 from comlad.attacks._reversed import (
@@ -62,12 +60,10 @@ __all__ = [
     "QuantizerRange",
     "Replay",
     "ReportsNoEffect",
-    "ScalesOwnVector",
     "Shift",
     "SignFlip",
     "StatefulAttack",
     "Straggler",
-    "UsesHonestVectors",
     "View",
     "WrongTask",
     "Zero",

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,7 +34,7 @@ class ALittleIsEnough:
     z: float | None = None
     direction: Literal["minus", "plus"] = "minus"
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(np.isfinite(self.z or 0), "z", self.z, "must be a finite number")

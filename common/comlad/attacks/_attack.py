@@ -73,7 +73,7 @@ def attack(
     """
     honest = to_array("honest_vectors", honest_vectors)
     is_matrix = honest.ndim == 2 and honest.size > 0
-    require(is_matrix, "honest_vectors.shape", honest.shape, "must be (H, Q), one row per device")
+    require(is_matrix, "honest_vectors.shape", honest.shape, "must be (H, Q) for H devices")
     require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
     chosen, known = _read(kind, int(f), parameters), HonestVectors(lambda: honest)
     sent = np.empty((f, honest.shape[1]), honest.dtype)
@@ -89,7 +89,7 @@ def attack(
             view = cast("View", _LoopView(base, known, state.round, n - f + row, n, rng, earlier))
             if np.shape(message := cast("Any", chosen(view))) != base.shape:
                 found = "nothing" if message is None else f"shape {np.shape(message)}"
-                raise ConfigError(f"it sends {found}, expected shape {base.shape}", code="conflict")
+                raise ConfigError(f"it sends {found} instead of a full vector", code="conflict")
             sent[row] = message
             if isinstance(chosen, StatefulAttack):
                 state.devices[row] = chosen.next_state(view)

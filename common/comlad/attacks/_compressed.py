@@ -1,8 +1,7 @@
-"""Attacks that exploit compression: unclaimed coordinates and inflated quantizer ranges."""
+"""Attacks that exploit compression: coordinates without a sender, and quantizer ranges."""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,7 +34,7 @@ class Lone:
     momentum: float = 0.9
     share: float = 0.05
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable, Iterator
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
@@ -46,8 +46,8 @@ class HonestVectors(NDArrayOperatorsMixin):
     def __iter__(self) -> Iterator[NDArray[np.float64]]:
         return iter(self.vectors)
 
-    def __getitem__(self, index: Any) -> Any:
-        return self.vectors[index]
+    def __getitem__(self, index: Any) -> NDArray[np.float64]:
+        return cast("NDArray[np.float64]", self.vectors[index])
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or not hasattr(np.ndarray, name):
@@ -61,16 +61,12 @@ class HonestVectors(NDArrayOperatorsMixin):
         """
         if key not in self._cache:
             self._cache[key] = compute()
-        result: T = self._cache[key]
-        return result
+        return cast("T", self._cache[key])
 
     @cached_property
     def vectors(self) -> NDArray[np.float64]:
         """All vectors, shape (H, width)."""
         return _read_only(self._compute())
-
-    def vector(self, row: int) -> NDArray[np.float64]:
-        return np.asarray(self.vectors[row])
 
     @cached_property
     def mean(self) -> NDArray[np.float64]:
@@ -82,27 +78,18 @@ class HonestVectors(NDArrayOperatorsMixin):
     @cached_property
     def deviation(self) -> NDArray[np.float64]:
         """The coordinate-wise standard deviation σ = √(Σ_j (c_j − M)² / (H − 1))."""
-        squares = np.empty_like(self.mean, subok=False)
-        for columns, centered in self._centered():
-            squares[columns] = (centered**2).sum(axis=0)
-        return _read_only(np.sqrt(squares / max(len(self.vectors) - 1, 1)))
+        squares = np.concatenate([(block**2).sum(axis=0) for _, block in self._centered()])
+        return _read_only(np.sqrt(squares / max(len(self) - 1, 1)))
 
     @cached_property
     def gram(self) -> NDArray[np.float64]:
         """⟨c_i − M, c_j − M⟩, shape (H, H)."""
-        count = len(self.vectors)
-        gram = np.zeros((count, count))
-        for _, centered in self._centered():
-            gram += centered @ centered.T
-        return _read_only(gram)
+        return _read_only(self._sum(lambda _, block: block @ block.T))
 
     @cached_property
     def squared_distances(self) -> NDArray[np.float64]:
         """‖c_j − M‖², shape (H,)."""
-        squares = np.zeros(len(self.vectors))
-        for _, centered in self._centered():
-            squares += (centered**2).sum(axis=1)
-        return _read_only(squares)
+        return _read_only(self._sum(lambda _, block: (block**2).sum(axis=1)))
 
     @cached_property
     def norms(self) -> NDArray[np.float64]:
@@ -111,10 +98,7 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     def project(self, direction: NDArray[np.float64]) -> NDArray[np.float64]:
         """⟨c_j − M, direction⟩, shape (H,)."""
-        products = np.zeros(len(self.vectors))
-        for columns, centered in self._centered():
-            products += centered @ direction[columns]
-        return products
+        return self._sum(lambda columns, block: block @ direction[columns])
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
         """Σ_j weights_j (c_j − M), shape (width,)."""
@@ -122,6 +106,10 @@ class HonestVectors(NDArrayOperatorsMixin):
         for columns, centered in self._centered():
             result[columns] = weights @ centered
         return result
+
+    def _sum(self, term: Callable[[slice, NDArray[Any]], NDArray[Any]]) -> NDArray[np.float64]:
+        """Sum a function over the blocks of `_centered`, in float64."""
+        return np.asarray(sum((term(*block) for block in self._centered()), np.zeros(1)))
 
     def _centered(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
         """The matrix of c_j − M, a block of columns at a time."""

@@ -1,7 +1,6 @@
 """Mimic: all Byzantine devices copy the same honest device."""
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,8 +17,8 @@ class Mimic:
 
     Karimireddy, He and Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing",
     ICLR 2022, Section 3.2. The attackers copy the vector c_j with the largest ⟨z, c_j⟩, where z is
-    the direction in which the honest vectors vary most. Warmup round t = 0, 1, … sets µ ← (t
-    µ + M)/(t + 1) and z ← t z + v/‖v‖, and then normalizes z. Here M is the honest mean and
+    the direction in which the honest vectors vary most. Warmup round t = 0, 1, … sets
+    µ ← (t µ + M)/(t + 1) and z ← t z + v/‖v‖, and then normalizes z. Here M is the honest mean and
     v = Σ_j (c_j − µ)⟨c_j − µ, z⟩. Initially, z = c_j − M for the c_j farthest from M.
 
     After the warmup, the paper always copies the same device. We choose again in every round,
@@ -33,7 +32,7 @@ class Mimic:
 
     warmup: int = 100
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(self.warmup >= 1, "warmup", self.warmup, "must be at least 1")
@@ -41,8 +40,7 @@ class Mimic:
     def __call__(self, view: View) -> NDArray[np.float64]:
         z = self.next_state(view)["direction"]
         honest = view.honest_vectors
-        row = honest.cached((self, "row", id(z)), lambda: int(honest.project(z).argmax()))
-        return honest.vector(row)
+        return honest[honest.cached((self, "row", id(z)), lambda: honest.project(z).argmax())]
 
     def next_state(self, view: View) -> StateVectors:
         # Keyed by identity, because all Byzantine devices of a process share one state.
@@ -55,19 +53,11 @@ class Mimic:
             return state
         if rounds == 0:
             mean = honest.mean
-            z = honest.vector(int(honest.squared_distances.argmax())) - mean
+            z = honest[int(honest.squared_distances.argmax())] - mean
         else:
             mean, z = (rounds * state["mean"] + honest.mean) / (rounds + 1), state["direction"]
-        z = rounds * z + unit(_power_step(honest, mean, z))
-        return {"direction": unit(z), "mean": mean, "rounds": np.array([rounds + 1.0])}
-
-
-def _power_step(
-    honest: HonestVectors, mean: NDArray[np.float64], z: NDArray[np.float64]
-) -> NDArray[np.float64]:
-    """Σ_j (c_j − mean)⟨c_j − mean, z⟩."""
-    # c_j − mean = (c_j − M) + shift, and the sum of c_j − M is zero.
-    shift = honest.mean - mean
-    step: NDArray[np.float64] = honest.combine(honest.project(z))
-    step += len(honest.vectors) * (shift @ z) * shift
-    return step
+        # c_j − µ = (c_j − M) + shift, and the sum of c_j − M is zero.
+        v, shift = honest.combine(honest.project(z)), honest.mean - mean
+        v += len(honest) * (shift @ z) * shift
+        z = unit(rounds * z + unit(v))
+        return {"direction": z, "mean": mean, "rounds": np.array([rounds + 1.0])}

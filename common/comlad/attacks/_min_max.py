@@ -1,8 +1,8 @@
-"""Min-max and min-sum: the largest perturbation of the mean that distances do not reveal."""
+"""Min-max and min-sum: the largest perturbation of the mean that passes a distance check."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,8 @@ from comlad.config import require
 
 # The precision of γ in the paper's released code.
 _PRECISION = 1e-5
+
+_Predicate = Callable[[float], Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,41 +36,34 @@ class MinMax:
     direction: Literal["std", "unit", "sign"] = "std"
     start: float | None = None
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
-        if self.start is not None:
-            require(0 < self.start < np.inf, "start", self.start, "must be a positive number")
+        is_valid = self.start is None or 0 < self.start < np.inf
+        require(is_valid, "start", self.start, "must be a positive number")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         return view.honest_vectors.cached(self, lambda: self._vector(view.honest_vectors))
 
     def _vector(self, honest: HonestVectors) -> NDArray[np.float64]:
-        p = self._p(honest)
+        if self.direction == "std":
+            p = -honest.deviation
+        else:
+            p = -np.sign(honest.mean) if self.direction == "sign" else -unit(honest.mean)
         if not p @ p > 0:
             return honest.mean
         largest, is_allowed = self._bound(honest, p)
         gamma = largest if self.start is None else _search(is_allowed, self.start)
         return honest.mean + gamma * p
 
-    def _p(self, honest: HonestVectors) -> NDArray[np.float64]:
-        if self.direction == "std":
-            return -honest.deviation
-        if self.direction == "sign":
-            return -np.sign(honest.mean)
-        return -unit(honest.mean)
-
-    def _bound(
-        self, honest: HonestVectors, p: NDArray[np.float64]
-    ) -> tuple[float, Callable[[float], bool]]:
+    def _bound(self, honest: HonestVectors, p: NDArray[np.float64]) -> tuple[float, _Predicate]:
         """The largest allowed γ, and a predicate that tests a given γ."""
         # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
         squares, along, p_squared = honest.gram.diagonal(), honest.project(p), float(p @ p)
         largest = (squares[:, None] + squares - 2 * honest.gram).max()
         roots = along + np.sqrt(along**2 + p_squared * np.maximum(largest - squares, 0))
-        return float(roots.min()) / p_squared, lambda gamma: bool(
-            (squares - 2 * gamma * along + gamma * gamma * p_squared).max() <= largest
-        )
+        gamma = float(roots.min()) / p_squared
+        return gamma, lambda g: (squares - 2 * g * along + g * g * p_squared).max() <= largest
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,17 +75,14 @@ class MinSum(MinMax):
     Attacker knowledge: the vectors of all honest devices.
     """
 
-    def _bound(
-        self, honest: HonestVectors, p: NDArray[np.float64]
-    ) -> tuple[float, Callable[[float], bool]]:
+    def _bound(self, honest: HonestVectors, p: NDArray[np.float64]) -> tuple[float, _Predicate]:
         # After subtracting Σ_i ‖c_i − M‖² and dividing by H, this is γ²‖p‖² ≤ max_i ‖c_i − M‖².
         largest, p_squared = honest.squared_distances.max(), float(p @ p)
-        return float(np.sqrt(largest / p_squared)), lambda gamma: bool(
-            gamma * gamma * p_squared <= largest
-        )
+        return float(np.sqrt(largest / p_squared)), lambda g: g * g * p_squared <= largest
 
 
-def _search(is_allowed: Callable[[float], bool], start: float) -> float:
+@np.errstate(over="ignore", invalid="ignore")
+def _search(is_allowed: _Predicate, start: float) -> float:
     """Run Algorithm 1 of the paper, and return the last allowed γ, or 0 if there is none.
 
     `is_allowed` must square γ as γ * γ, because γ ** 2 raises on overflow.
@@ -99,9 +91,7 @@ def _search(is_allowed: Callable[[float], bool], start: float) -> float:
     best = 0.0
     while step > _PRECISION:  # the paper tests |best − γ|, which rounding can keep too large
         step /= 2
-        with np.errstate(over="ignore", invalid="ignore"):
-            allowed = is_allowed(gamma)
-        if allowed:
+        if is_allowed(gamma):
             best = gamma
             gamma += step
         else:

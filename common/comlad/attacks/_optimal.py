@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.random import Generator, Philox
@@ -36,7 +36,7 @@ class _OptimalAttack(ABC):
     tolerate: int | None = None
     evaluations: int = 20
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     @abstractmethod
     def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
@@ -48,7 +48,7 @@ class _OptimalAttack(ABC):
         require(self.evaluations >= 1, "evaluations", self.evaluations, "must be at least 1")
 
     def check(self, devices: int) -> None:
-        require(2 * self.f < devices, "f", self.f, f"must be less than half of {devices} devices")
+        require(2 * self.f < devices, "f", self.f, f"must be less than {devices} / 2")
         with error_context("aggregator"):
             self.aggregator.check_run(devices, self._tolerated)
 

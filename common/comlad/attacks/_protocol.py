@@ -109,12 +109,15 @@ class View:
         if weights is not None:
             gradients = gradients * weights[:, None]
         rows = np.arange(len(subsets))[None]
-        coded = self.coding.encode(gradients, rows, tasks, self.device_count)
-        return cast("NDArray[np.float64]", coded[0])
+        return np.asarray(self.coding.encode(gradients, rows, tasks, self.device_count)[0])
 
 
 class Attack(Protocol):
-    """A configured attack: a frozen dataclass whose fields are its parameters."""
+    """A configured attack: a frozen dataclass whose fields are its parameters.
+
+    An omniscient attack sets `uses_honest_vectors = True`. An attack that only scales the device's
+    own honest vector may expose the factor as `own_factor`, which avoids building a `View`.
+    """
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:
         """Return the message of a Byzantine device, without modifying the arrays of `view`.
@@ -141,29 +144,11 @@ class ReportsNoEffect(Protocol):
 
 
 @runtime_checkable
-class ScalesOwnVector(Protocol):
-    """An attack that only scales the device's own honest vector, and so needs no `View`."""
-
-    @property
-    def own_factor(self) -> float | None:
-        """The scale factor; None if these parameters make the attack send something else."""
-
-
-@runtime_checkable
 class StatefulAttack(Protocol):
     """An attack with state between rounds."""
 
     def next_state(self, view: View) -> StateVectors:
         """The `view.state` of the next round; also called while the device is honest."""
-
-
-@runtime_checkable
-class UsesHonestVectors(Protocol):
-    """An omniscient attack: it uses the vectors of all honest devices."""
-
-    @property
-    def uses_honest_vectors(self) -> bool:
-        """False if the attack does not need them with these parameters."""
 
 
 @runtime_checkable

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,7 +20,7 @@ class SignFlip:
 
     LAD flips the device's own vector, as do Gorbunov et al. (Byz-VR-MARINA, ICLR 2023), who call it
     bit flipping. ByzFL flips the honest mean, and the released code of Byz-DM21 flips a random
-    honest vector. All but LAD use the factor −1.
+    honest vector. LAD uses the factor −2, and the others use −1.
 
     Attacker knowledge: its own honest vector; for "mean" and "random", the vectors of all
     honest devices.
@@ -53,8 +53,7 @@ class SignFlip:
             return self.factor * view.honest
         if self.target == "mean":
             return self.factor * view.honest_vectors.mean
-        honest = view.honest_vectors
-        return self.factor * honest.vector(int(view.rng.integers(len(honest.vectors))))
+        return self.factor * view.honest_vectors[view.rng.integers(len(view.honest_vectors))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +98,7 @@ class InnerProductManipulation:
 
     epsilon: float = 0.1
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(np.isfinite(self.epsilon), "epsilon", self.epsilon, "must be a finite number")
@@ -126,7 +125,7 @@ class FallOfEmpires:
 
     tau: float = 1.1
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(np.isfinite(self.tau), "tau", self.tau, "must be a finite number")
@@ -157,16 +156,14 @@ class NormHiding:
     beta: float = 0.2
     f: int | None = None
 
-    uses_honest_vectors: ClassVar[bool] = True
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(0 <= self.beta < 1, "beta", self.beta, "must be in [0, 1)")
         require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def check(self, devices: int) -> None:
-        require(
-            2 * (self.f or 0) < devices, "f", self.f, f"must be a minority of {devices} devices"
-        )
+        require(2 * (self.f or 0) < devices, "f", self.f, f"must be less than {devices} / 2")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         norms, n = np.sort(view.honest_vectors.norms), view.participants or view.device_count

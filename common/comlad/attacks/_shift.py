@@ -1,7 +1,6 @@
 """The honest mean, shifted in a mixture of directions."""
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 from numpy.random import Generator, Philox
@@ -23,7 +22,7 @@ _FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `ada
 class Shift:
     """The honest mean, shifted in a mixture of directions: M + size · r · p/‖p‖.
 
-    This is comlad's own family of attacks, in which a study's `search` looks for the strongest. M
+    This family of attacks is comlad's own. A study's `search` finds its strongest member. M
     and σ are the mean and standard deviation of the honest vectors c_j, and r² is the mean of
     ‖c_j − M‖². With size 1, the vector is as far from M as a typical honest one. p is a weighted
     sum of six unit directions.
@@ -58,15 +57,8 @@ class Shift:
     aggregator: Aggregation | None = None
     tolerate: int | None = None
 
-    DIRECTIONS: ClassVar[tuple[str, ...]] = (
-        "mean",
-        "deviation",
-        "own",
-        "model",
-        "shortest",
-        "noise",
-    )
-    uses_honest_vectors: ClassVar[bool] = True
+    DIRECTIONS = ("mean", "deviation", "own", "model", "shortest", "noise")
+    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         require(0 < self.size < np.inf, "size", self.size, "must be a positive number")
@@ -79,7 +71,7 @@ class Shift:
         require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")
 
     def __call__(self, view: View) -> Vector:
-        if self.own:  # differs between the Byzantine devices
+        if self.own:  # each Byzantine device then sends a different vector
             return self._vector(view)
         return view.honest_vectors.cached(self, lambda: self._vector(view))
 
@@ -105,7 +97,7 @@ class Shift:
         if self.model:
             p += self.model * unit(np.resize(view.model, len(p)))  # complex codes are wider
         if self.shortest:
-            p += self.shortest * unit(honest.vector(int(honest.norms.argmin())) - honest.mean)
+            p += self.shortest * unit(honest[int(honest.norms.argmin())] - honest.mean)
         if self.noise:
             p += self.noise * unit(honest.deviation * Generator(Philox(0)).normal(size=len(p)))
         return np.sign(p) * honest.deviation if self.signs else p

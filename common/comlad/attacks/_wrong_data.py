@@ -55,7 +55,7 @@ class WrongTask:
         if self.choose == "next":
             return view.coded_gradient((view.task + 1) % view.device_count)
         honest = view.honest_vectors
-        return honest.vector(int(honest.squared_distances.argmax()))
+        return honest[int(honest.squared_distances.argmax())]
 
 
 @dataclass(frozen=True, slots=True)

@@ -234,7 +234,7 @@ class Verifier:
 
     def _nearby(self, case: Case, shift: int) -> Iterator[_Computed]:
         """Recompute the reply at slightly perturbed models."""
-        rng = run_generator(self._method.seed, Stream.LAST_BITS, case.assignment.round)
+        rng = run_generator(self._method.seed, Stream.ROUNDING_PROBES, case.assignment.round)
         last = {**(case.before or {}), **case.known}.get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
             states = [case.known] * 2
@@ -256,7 +256,7 @@ def arithmetic_risk(method: DeviceMethod) -> str | None:
         return "a local optimizer amplifies rounding errors"
     if getattr(method.local.objective, "draws_randomly", False):
         return "the network draws random numbers, which may differ between builds"
-    if getattr(method.local.objective, "has_short_floats", False):
+    if getattr(method.local.objective, "has_half_precision", False):
         return "the network computes with fewer than 32 bits, and rounds too coarsely"
     if type(method.estimator) not in ESTIMATORS.builtin.values():
         return "the effect of rounding on a custom estimator is unknown"

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.coding._protocol import Coding
+from comlad.coding._protocol import Coding, Indices
 from comlad.config import require
 
 # The number of gradient values that are copied at a time, chosen to fit in the cache.
@@ -21,8 +21,8 @@ class Cyclic:
     """The cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
 
     Row i of the task matrix Ŝ has ones at i, i+1, …, i+d−1 modulo N. In every round, the tasks T
-    and the permutation p are drawn independently, and device i sends g_i = Σ_{k: ŝ(T_i, k) = 1}
-    ∇f_{p_k}(x) / d.
+    and the permutation p are drawn independently, and device i sends
+    g_i = Σ_{k: ŝ(T_i, k) = 1} ∇f_{p_k}(x) / d.
 
     Args:
         load: d, the number of gradients that a device computes per round. 1 means no redundancy, as
@@ -43,18 +43,18 @@ class Cyclic:
             object.__setattr__(self, "tasks", "fixed" if self.load == 1 else "redrawn")
 
     def check(self, devices: int) -> None:
-        hint = "it counts data subsets, and there is one per device"
+        hint = "there are only as many data subsets as devices"
         require(self.load <= devices, "load", self.load, f"must be at most {devices}", hint)
 
     def width(self, dimension: int) -> int:
         return dimension
 
-    def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
         if self.tasks == "fixed":
             return np.arange(devices), np.arange(devices)
         return rng.permutation(devices), rng.permutation(devices)
 
-    def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
+    def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         subsets = permutation.take(_columns(len(permutation), self.load).take(tasks, axis=0))
         if self.load > 1:
             # With d = N, sorting makes all honest vectors bitwise identical.
@@ -62,27 +62,17 @@ class Cyclic:
         return subsets
 
     def encode(
-        self,
-        gradients: NDArray[np.float64],
-        rows: NDArray[np.intp],
-        tasks: NDArray[np.intp],
-        devices: int,
+        self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         if self.load == 1:
-            if len(rows) == len(gradients) == 1:
-                return gradients
             only = rows[:, 0]
-            # Copying many large gradients takes as long as aggregating them.
+            # Avoid a copy, which for large gradients takes as long as aggregating them.
             is_same = len(only) == len(gradients) and (only == np.arange(len(only))).all()
             return gradients if is_same else gradients[only]
-        # Every path below sums the gradients sequentially, in the order of `rows`.
+        # Both paths below sum the gradients sequentially, in the order of `rows`.
         dimension = gradients.shape[1]
-        # Batch this many tasks to save calls. numpy would sum a single column in a different order.
+        # Encode this many tasks per call, unless Q = 1: numpy sums one column in a different order.
         count = _MAX_COPIED // (self.load * dimension) if dimension > 1 else 0
-        if len(rows) <= count:
-            coded: NDArray[np.float64] = np.add.reduce(gradients.take(rows.T, axis=0), axis=0)
-            coded /= self.load
-            return coded
         coded = np.empty((len(rows), dimension), gradients.dtype)
         if count:
             for start in range(0, len(rows), count):
@@ -98,7 +88,7 @@ class Cyclic:
         return coded
 
 
-def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> NDArray[np.intp]:
+def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indices:
     """The sorted subsets that can ever be assigned to these devices, out of N = `count`."""
     if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw differently
         subsets = coding.subsets(np.array(devices), np.arange(count))
@@ -108,6 +98,6 @@ def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> NDAr
 
 
 @lru_cache(maxsize=2)  # the same in every round
-def _columns(devices: int, load: int) -> NDArray[np.intp]:
+def _columns(devices: int, load: int) -> Indices:
     """The columns of the ones in each row of the task matrix, shape (N, d)."""
     return (np.arange(devices)[:, None] + np.arange(load)) % devices

@@ -1,5 +1,6 @@
 """The cyclic code of DRACO."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -7,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.coding._draco_decoder import decode, scale_rows
-from comlad.coding._protocol import DecodingResult, Draco, ReceivedVectors
+from comlad.coding._protocol import DecodingResult, Draco, Indices, ReceivedVectors
 from comlad.coding._reed_solomon import ComplexArray, reed_solomon_code
 from comlad.config import require
 from comlad.errors import ConfigError
@@ -54,7 +55,7 @@ class DracoCyclic(Draco):
         require(is_valid, "tolerance", self.tolerance, "must be between 1e-15 and 0.01")
 
     def check(self, devices: int) -> None:
-        hint = "it counts data subsets, and there is one per device"
+        hint = "there are only as many data subsets as devices"
         require(self.load <= devices, "load", self.load, f"must be at most {devices}", hint)
         if self.values == "real" and (devices - self.load) % 2:
             raise ConfigError(
@@ -67,17 +68,13 @@ class DracoCyclic(Draco):
     def width(self, dimension: int) -> int:
         return dimension if self.values == "real" else 2 * dimension
 
-    def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
+    def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         """The subsets of each task, in the order of the weights."""
         columns = (tasks[:, None] + np.arange(self.load)) % len(permutation)
         return np.asarray(permutation[columns])
 
     def encode(
-        self,
-        gradients: NDArray[np.float64],
-        rows: NDArray[np.intp],
-        tasks: NDArray[np.intp],
-        devices: int,
+        self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         dimension, weights = gradients.shape[1], reed_solomon_code(devices, self.load).weights
         parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
@@ -105,15 +102,12 @@ class DracoCyclic(Draco):
         devices = np.array(received.devices, np.int64)
         suspected = np.isin(devices, received.state.get("suspects", ()))
         largest = max(rows.size, float(received.state.get("largest", 0.0)))
-        rounded = rows.allowing(received.rounding, largest)
+        rounded = rows.with_tolerance(received.rounding, largest)
         # A failed search is slow, so skip the strict attempt while hosts round differently.
-        attempts = (
-            [rounded] if rounded is rows or received.state.get("inexact") else [rows, rounded]
-        )
-        try:
+        skips_strict, fit = rounded is rows or received.state.get("inexact"), None
+        attempts = [rounded] if skips_strict else [rows, rounded]
+        with suppress(np.linalg.LinAlgError):  # a singular matrix or no convergence; never observed
             fit = decode(attempts, received.tasks[suspected], received.rng)
-        except np.linalg.LinAlgError:  # a singular matrix or no convergence; never observed
-            return failed
         if fit is None:
             return failed
         is_wrong = np.zeros(code.n, bool)

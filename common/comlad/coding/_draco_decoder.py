@@ -66,7 +66,7 @@ class ReceivedRows:
         """The typical norm of an unscaled row; some honest row has at least this norm."""
         return self.row_norm * self.scale
 
-    def allowing(self, rounding: float, largest: float) -> "ReceivedRows":
+    def with_tolerance(self, rounding: float, largest: float) -> "ReceivedRows":
         """The same rows with a tolerance of at least `rounding` times the `largest` size."""
         if not self.size or rounding * largest <= self.tolerance * self.size:
             return self
@@ -120,10 +120,8 @@ class ReceivedRows:
         """The error of the mean without the excluded rows, in units of the tolerance."""
         # The fit's distance reflects only the fraction of the noise in the unused parity checks.
         share = (self.code.parities - len(fit.excluded)) / (self.code.n - len(fit.excluded))
-        noise = max(
-            fit.distance / np.sqrt(share) / (self.row_norm or 1),
-            _ROUNDING * np.sqrt(self.code.n),
-        )
+        measured = fit.distance / np.sqrt(share) / (self.row_norm or 1)
+        noise = max(measured, _ROUNDING * np.sqrt(self.code.n))
         return self.code.mean_noise_gain(excluded) * float(noise) / min(self.tolerance, _MAX_UNIT)
 
 
@@ -164,25 +162,18 @@ def decode(
         suspects: The rows of the devices that were erroneous in the previous round.
     """
     for received in attempts:
-        if (best := _best_fit(received, suspects, rng)) is not None:
+        best = None  # the closest fit within the tolerance, and the rows that the locator found
+        for excluded, located in _candidates(received, suspects, rng):
+            fit = received.fit_without(excluded)
+            if fit is not None and (best is None or fit.distance < best[0].distance):
+                best = fit, located
+                if fit.distance <= _CLOSE * received.max_distance:
+                    break
+        if best is not None:
             fit = _include_correct_rows(received, best[0])
             located = np.intersect1d(best[1], fit.excluded)
             return None if received.is_ambiguous(fit, located) else fit
     return None
-
-
-def _best_fit(
-    received: ReceivedRows, suspects: RowIndices, rng: Generator
-) -> tuple[CodewordFit, RowIndices] | None:
-    """The closest fit within the tolerance, and the rows that the error locator found for it."""
-    best = None
-    for excluded, located in _candidates(received, suspects, rng):
-        fit = received.fit_without(excluded)
-        if fit is not None and (best is None or fit.distance < best[0].distance):
-            best = fit, located
-            if fit.distance <= _CLOSE * received.max_distance:
-                break
-    return best
 
 
 def _candidates(

@@ -8,7 +8,7 @@ from typing import ClassVar, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.coding._protocol import DecodingResult, Draco, ReceivedVectors
+from comlad.coding._protocol import DecodingResult, Draco, Indices, ReceivedVectors
 from comlad.config import require
 
 
@@ -37,16 +37,12 @@ class DracoRepetition(Draco):
     def width(self, dimension: int) -> int:
         return dimension
 
-    def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
+    def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         groups = np.sort(permutation.reshape(-1, self.load), axis=1)
         return groups[tasks // self.load]
 
     def encode(
-        self,
-        gradients: NDArray[np.float64],
-        rows: NDArray[np.intp],
-        tasks: NDArray[np.intp],
-        devices: int,
+        self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         coded = np.empty((len(rows), gradients.shape[1]), gradients.dtype)
         means = dict[bytes, NDArray[np.float64]]()
@@ -96,13 +92,15 @@ def _vote(
 
     sent = [vector.tobytes() for vector in vectors]
     # Prefer identical vectors: an honest device sent these bits, so attackers have no effect.
-    backed = [sent.index(bits) for bits, votes in Counter(sent).items() if votes > max_byzantine]
-    if not backed:
+    supported = [sent.index(bits) for bits, votes in Counter(sent).items() if votes > max_byzantine]
+    if not supported:
         votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]
-        backed = [row for row, count in enumerate(votes) if count > max_byzantine]
-    if not backed:
+        supported = [row for row, count in enumerate(votes) if count > max_byzantine]
+    if not supported:
         return None
-    majority = vectors[backed[0]] if len(backed) == 1 else np.median(vectors[backed], axis=0)
-    # A backed vector is within τ of an honest one, and so within 2τ of all honest ones.
+    majority = (
+        vectors[supported[0]] if len(supported) == 1 else np.median(vectors[supported], axis=0)
+    )
+    # A vector with enough votes is within τ of an honest one, and so within 2τ of all honest ones.
     agrees = distances(majority) <= 2 * bound
-    return (majority, agrees) if agrees[backed].all() else None
+    return (majority, agrees) if agrees[supported].all() else None

@@ -65,9 +65,8 @@ class ErrorLocator:
         if restarts and max_errors > 1:
             # The top-ranked rows are the most reliable, and erasing them exposes the others.
             half = order[: (max_errors + 1) // 2]
-            yield from self.candidates(
-                np.union1d(erased, half), max_errors - len(half), restarts - 1
-            )
+            erased = np.union1d(erased, half)
+            yield from self.candidates(erased, max_errors - len(half), restarts - 1)
 
     def _guesses(self, erased: RowIndices, max_errors: int) -> Iterator[tuple[int, RowIndices]]:
         """Yield possible numbers of errors, each with the rows by decreasing likelihood."""
@@ -92,9 +91,8 @@ class ErrorLocator:
         length = len(syndrome)
         # Long windows (MUSIC) separate close rows best but need as many independent columns as
         # errors; short ones (smoothed MUSIC, down to Prony's method) need fewer columns.
-        for window in sorted(
-            {length, (length + max_errors + 1) // 2, max_errors + 1}, reverse=True
-        ):
+        lengths = {length, (length + max_errors + 1) // 2, max_errors + 1}
+        for window in sorted(lengths, reverse=True):
             yield from self._music(_hankel(syndrome, window, self.rng), erased, max_errors)
         for _ in range(_COMBINATIONS):
             combination = syndrome @ self.rng.normal(1, 1, (syndrome.shape[1], 1))
@@ -104,7 +102,11 @@ class ErrorLocator:
     def _music(
         self, windows: ComplexArray, erased: RowIndices, max_errors: int
     ) -> Iterator[tuple[int, NDArray[np.float64]]]:
-        left, values = _left_singular(windows)
+        try:
+            left, values, _ = np.linalg.svd(windows, full_matrices=True)
+        except np.linalg.LinAlgError:  # LAPACK's fast algorithm occasionally fails to converge
+            squares, left = np.linalg.eigh(windows @ windows.conj().T)
+            left, values = left[:, ::-1], np.sqrt(np.maximum(squares[::-1], 0))
         signatures = self.code.error_signatures(len(windows))
         ranks = {max_errors, *(int(np.count_nonzero(values > part * values[0])) for part in _NOISE)}
         for rank in sorted({min(rank, len(windows) - 1) for rank in ranks}):
@@ -120,16 +122,6 @@ def _hankel(sequences: ComplexArray, window: int, rng: Generator) -> ComplexArra
     if windows.shape[1] > 2 * window:
         windows = windows @ rng.normal(size=(windows.shape[1], 2 * window))
     return windows
-
-
-def _left_singular(matrix: ComplexArray) -> tuple[ComplexArray, NDArray[np.float64]]:
-    """All left singular vectors, and the singular values in descending order."""
-    try:
-        left, values, _ = np.linalg.svd(matrix, full_matrices=True)
-    except np.linalg.LinAlgError:  # LAPACK's fast algorithm occasionally fails to converge
-        squares, left = np.linalg.eigh(matrix @ matrix.conj().T)
-        left, values = left[:, ::-1], np.sqrt(np.maximum(squares[::-1], 0))
-    return left, values
 
 
 def _largest(values: NDArray[np.float64], count: int) -> RowIndices:

@@ -10,6 +10,8 @@ from numpy.typing import NDArray
 
 from comlad.config import require
 
+Indices = NDArray[np.intp]
+
 
 class Coding(Protocol):
     """A configured gradient code: a frozen dataclass whose fields are its parameters.
@@ -27,18 +29,14 @@ class Coding(Protocol):
     def width(self, dimension: int) -> int:
         """The size of a coded vector for gradients of size Q = `dimension`."""
 
-    def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
         """Draw a round's tasks T and permutation p, both of shape (N,); device i gets T[i]."""
 
-    def subsets(self, tasks: NDArray[np.intp], permutation: NDArray[np.intp]) -> NDArray[np.intp]:
+    def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         """The d distinct subsets of each of M tasks, shape (M, d)."""
 
     def encode(
-        self,
-        gradients: NDArray[Any],
-        rows: NDArray[np.intp],
-        tasks: NDArray[np.intp],
-        devices: int,
+        self, gradients: NDArray[Any], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[Any]:
         """Compute the coded vectors of M tasks, shape (M, width): a new array, or `gradients`.
 
@@ -68,7 +66,7 @@ class ReceivedVectors:
 
     vectors: NDArray[np.float64]
     devices: tuple[int, ...]
-    tasks: NDArray[np.intp]
+    tasks: Indices
     device_count: int
     rng: Generator
     state: Mapping[str, NDArray[np.generic]] = field(default_factory=dict)
@@ -109,7 +107,7 @@ class Draco:
     def max_byzantine(self, devices: int) -> int:
         return (self.load - 1) // 2
 
-    def draw(self, devices: int, rng: Generator) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
         return rng.permutation(devices), rng.permutation(devices)
 
 

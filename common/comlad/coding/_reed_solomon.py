@@ -98,15 +98,14 @@ def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
     # The gradients use the frequencies from −⌊(m−1)/2⌋ to ⌊m/2⌋, and the checks use the rest.
     frequencies = (n - load + 1) // 2 + 1 + np.arange(load - 1)
     checks = _roots_of_unity(n, -np.outer(frequencies, np.arange(n))) / np.sqrt(n)
-    return ReedSolomonCode(n, _read_only(_weights(n, load)), _read_only(checks))
+    weights = _weights(n, load)
+    weights.flags.writeable = checks.flags.writeable = False
+    return ReedSolomonCode(n, weights, checks)
 
 
 @lru_cache(maxsize=1)  # a decoder asks for the same rows several times in a round
-def _factorize(
-    code: ReedSolomonCode, excluded: tuple[int, ...]
-) -> tuple[ComplexArray, ComplexArray]:
-    basis, triangle = np.linalg.qr(code.checks[:, excluded])
-    return basis, triangle
+def _factorize(code: ReedSolomonCode, excluded: tuple[int, ...]) -> tuple[ComplexArray, ...]:
+    return np.linalg.qr(code.checks[:, excluded])
 
 
 @lru_cache(maxsize=1)
@@ -144,8 +143,3 @@ def _roots_of_unity(n: int, powers: NDArray[np.intp]) -> ComplexArray:
     angles = np.pi / 2 / n * (quarters - turns * n)
     roots = (np.cos(angles) + 1j * np.sin(angles)) * np.array([1, 1j, -1, -1j])[turns % 4]
     return np.asarray(roots[powers % n])
-
-
-def _read_only(array: NDArray[Any]) -> NDArray[Any]:
-    array.flags.writeable = False
-    return array

@@ -19,7 +19,6 @@ from comlad.datasets._device_data import (
     read_test_samples,
 )
 from comlad.datasets._disclosure import (
-    SCALE_KEYS,
     disclosed_scales,
     open_columns,
     scale_warnings,
@@ -28,8 +27,9 @@ from comlad.datasets._disclosure import (
 )
 from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales
 from comlad.datasets._npz import read_arrays
-from comlad.datasets._plausibility import are_many_numbers, far_columns
+from comlad.datasets._plausibility import far_columns, look_like_regression
 from comlad.datasets._sample_data import (
+    SCALE_KEYS,
     SampleData,
     is_on_devices,
     reading_test_set,
@@ -37,7 +37,6 @@ from comlad.datasets._sample_data import (
 )
 from comlad.datasets._samples import Samples, data_error, listed
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
-from comlad.datasets._splits import SplitKind
 from comlad.datasets._tokens import IGNORED, PADDING, read_text, read_tokens
 
 __all__ = [
@@ -51,8 +50,6 @@ __all__ = [
     "SampleData",
     "Samples",
     "Scales",
-    "SplitKind",
-    "are_many_numbers",
     "data_error",
     "describe_data",
     "described_encoding",
@@ -64,6 +61,7 @@ __all__ = [
     "hold_out",
     "is_on_devices",
     "listed",
+    "look_like_regression",
     "open_columns",
     "read_arrays",
     "read_device_samples",

@@ -70,7 +70,7 @@ def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: 
         **problem.class_arrays(encoding),
     }
     if empty := [own.is_empty for own in samples.values() if own.is_empty is not None]:
-        # The server could choose scales that make one sample overflow, and then time the rounds.
+        # Otherwise the server could make one sample overflow, and detect it from the timing.
         is_finite = np.isfinite(features := arrays["features"])
         overflows = ~is_finite.reshape(len(features), -1).all(axis=1)
         arrays["features"] = np.where(is_finite, features, 0)
@@ -101,7 +101,7 @@ def hold_out(
         requirement = "must leave samples for both training and reporting"
         hint = f"device {device} would hold out {count} of its {size} samples"
         require(0 < count < size, "held_out", problem.held_out_fraction, requirement, hint)
-        # Unlike a permutation, this selects nearly the same samples after more have been appended.
+        # Unlike a permutation, this keeps most of the selection if samples are appended later.
         order = device_generator(key, Purpose.HELD_OUT, 0).random(size).argsort(kind="stable")
         chosen = ends[device] - size + np.sort(order[:count])
         held_out[device] = {name: arrays[name][chosen] for name in ("features", "labels")}

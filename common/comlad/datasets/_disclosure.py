@@ -22,9 +22,6 @@ from comlad.datasets._samples import Array, Samples
 
 T = TypeVar("T", bound=SampleData)
 
-# The keys of [problem] that hold scales.
-SCALE_KEYS = ("means", "deviations", "label_scale")
-
 # The mean and standard deviation of one or two samples would reveal the samples.
 _MIN_SAMPLES = 5
 # The significant bits of a disclosed standard deviation; training needs no more.
@@ -56,7 +53,7 @@ def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
     return Scales(rounded, np.round(deviations / steps) * steps)
 
 
-def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
+def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
     """Set the scales of the open columns from the devices' reports; also return warnings.
 
     The mean is the trimmed mean of the reported means. The variance is the trimmed mean of the
@@ -65,13 +62,13 @@ def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tupl
 
     Args:
         problem: A problem with open columns.
-        stated: The reports by device id. With 2f or fewer, the server's samples are used instead.
+        reports: The reports by device id. With 2f or fewer, the server's samples are used instead.
         f: The number of Byzantine devices to tolerate.
     """
     names, test = open_columns(problem), read_test_samples(problem)[1]
-    if len(stated) <= 2 * f:
+    if len(reports) <= 2 * f:
         reason = (
-            f"only {len(stated)} devices reported column statistics, but {2 * f + 1} are required "
+            f"only {len(reports)} devices reported column statistics, but {2 * f + 1} are required "
             f"(each with at least {_MIN_SAMPLES} samples)"
         )
         if test is not None:
@@ -79,8 +76,8 @@ def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tupl
             return problem, [f"{reason}; standardizing with the test set instead", *warnings]
         scales = Scales(np.zeros(len(names)), np.ones(len(names)))
         return _with_scales(problem, scales), [f"{reason}, so nothing is scaled; {_REMEDY}"]
-    devices = sorted(stated)
-    means, deviations = np.stack([stated[device] for device in devices], axis=1)
+    devices = sorted(reports)
+    means, deviations = np.stack([reports[device] for device in devices], axis=1)
     mean = _trimmed_mean(means, f)
     squares = deviations**2 + (means - mean) ** 2
     deviation = np.sqrt(_trimmed_mean(squares, f))
@@ -107,9 +104,7 @@ def with_common_scales(problem: T, stated: Mapping[int, Scales], f: int) -> tupl
         )
     problem = _with_scales(problem, Scales(mean, deviation))
     if test is not None and (far := far_columns(described_encoding(problem), test.features)):
-        warnings.append(
-            f"{far}: the test set and the devices have very different values; check the units"
-        )
+        warnings.append(f"{far}: the test set differs greatly from the devices; check the units")
     return problem, warnings
 
 
@@ -132,9 +127,7 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     is_far, names = distances > FAR * deviations, encoding.feature_names
     warnings = []
     if ignored := names_where(names, is_far & (deviations == 0)):
-        warnings.append(
-            f"{ignored}: varies in --data, but is ignored because its deviations entry is 0"
-        )
+        warnings.append(f"{ignored}: varies in --data, but [problem] deviations = 0 disables it")
     if far := names_where(names, is_far & (deviations > 0)):
         warnings.append(
             f"{far}: values in --data are more than {FAR} standard deviations from the "
@@ -168,5 +161,4 @@ def _with_scales(problem: T, scales: Scales) -> T:
 def _trimmed_mean(rows: Array, f: int) -> Array:
     kept = np.sort(rows, axis=0)[f : len(rows) - f]
     # Clip, because rounding can move the mean of equal numbers away from their value.
-    mean: Array = np.clip(kept.mean(axis=0), kept[0], kept[-1])
-    return mean
+    return np.asarray(np.clip(kept.mean(axis=0), kept[0], kept[-1]))

@@ -100,12 +100,12 @@ class Encoding:
 
     def arranged(self, source: str, samples: Samples) -> Samples:
         """Reorder the columns and convert classes to indices; raises ConfigError on a mismatch."""
-        features, labels = self.arranged_features(source, samples), samples.labels
-        test = samples.test and (
-            self.arranged_features(source, samples.test_set()),
-            self.coded(source, samples.test[1]),
-        )
-        return replace(samples, features=features, labels=self.coded(source, labels), test=test)
+        features = self.arranged_features(source, samples)
+        if samples.test:
+            test = self.arranged(source, samples.test_set())
+            samples = replace(samples, test=(test.features, test.labels))
+        labels = self.arranged_labels(source, samples.labels)
+        return replace(samples, features=features, labels=labels)
 
     def arranged_privately(self, source: str, samples: Samples) -> Samples:
         """Like `arranged`, but mark samples with an invalid label as empty instead of raising.
@@ -113,16 +113,15 @@ class Encoding:
         The server chooses the label column and the classes. If an unknown label made a device
         exit, the server could test whether any value occurs in any column.
         """
-        problem = "--ledger does not support LIBSVM files: one sample can determine their width"
+        problem = "--ledger cannot use LIBSVM files, where one sample can change the feature count"
         check_data(not samples.omits_zeros, source, problem, "conflict")
         features = self.arranged_features(source, samples)
         found, inverse = np.unique(samples.labels, return_inverse=True)
-        names = [normal_name(_name(label)) for label in found.tolist()]
         if self.classes is None:
             values = [float(label) if is_number(str(label)) else np.nan for label in found.tolist()]
         else:
-            codes = {normal_name(name): code for code, name in enumerate(self.classes)}
-            values = [codes.get(name, np.nan) for name in names]
+            codes = {normalized_label(name): code for code, name in enumerate(self.classes)}
+            values = [codes.get(normalized_label(_name(x)), np.nan) for x in found.tolist()]
         labels = np.array(values)[inverse]
         is_empty = ~np.isfinite(labels)
         if samples.is_empty is not None:
@@ -142,8 +141,7 @@ class Encoding:
         if self.classes is not None:
             return self.class_values[outputs.argmax(axis=1)]  # type: ignore[no-any-return]
         mean, deviation = self.label_scale or (np.zeros(1), np.ones(1))
-        numbers: Array = outputs[:, 0] * deviation + mean
-        return numbers
+        return np.asarray(outputs[:, 0] * deviation + mean)
 
     def arranged_features(self, source: str, samples: Samples) -> Array:
         """The features in the model's column order."""
@@ -167,7 +165,7 @@ class Encoding:
             features = features[:, [found.index(name) for name in expected]]
         return np.ascontiguousarray(features)  # the memory layout affects floating-point rounding
 
-    def coded(self, source: str, labels: Array) -> Array:
+    def arranged_labels(self, source: str, labels: Array) -> Array:
         """Convert labels to class indices 0 … K−1, or to floats in a regression."""
         if labels.ndim > 1:  # one label per token
             return labels
@@ -178,12 +176,12 @@ class Encoding:
                 raise data_error(source, f"{problem}, but a regression needs numbers", "wrong-type")
             return labels.astype(np.float64)
         exact = {name: code for code, name in enumerate(self.classes)}
-        by_value = {normal_name(name): code for name, code in exact.items()}
+        by_value = {normalized_label(name): code for name, code in exact.items()}
         found, inverse = np.unique(labels, return_inverse=True)
         codes = []
         for label in found.tolist():
             name = _name(label)
-            codes.append(exact.get(name, by_value.get(normal_name(name))))
+            codes.append(exact.get(name, by_value.get(normalized_label(name))))
             if codes[-1] is None:
                 sample = int((labels == label).argmax()) + 1
                 every = listed([f'"{each}"' for each in (*self.classes, name)])
@@ -204,11 +202,10 @@ def class_names(source: str, labels: Array) -> tuple[str, ...]:
 
 def balanced_weights(counts: Array) -> Array:
     """Class weights that are inversely proportional to the counts; 1 for an empty class."""
-    weights: Array = counts.mean() / np.where(counts > 0, counts, counts.mean())
-    return weights
+    return np.asarray(counts.mean() / np.where(counts > 0, counts, counts.mean()))
 
 
-def normal_name(label: object) -> str:
+def normalized_label(label: object) -> str:
     """Normalize a label, so that 1, 1.0 and "1" are equal, as are pandas' True and R's TRUE."""
     try:
         number = float(str(label))

@@ -21,7 +21,7 @@ _GZIP = b"\x1f\x8b"
 
 def has_idx_files(path: Path) -> bool:
     """Return True if the path is DIRECTORY/NAME and the directory has an IDX dataset NAME."""
-    return any(name for name, _ in _files(path.parent) if name == path.name)
+    return any(name and name == path.name for name, _ in _files(path.parent))
 
 
 def is_idx_file(path: Path) -> bool:

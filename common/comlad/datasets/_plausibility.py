@@ -54,7 +54,7 @@ def far_columns(encoding: Encoding, features: Array) -> str:
     return names_where(encoding.feature_names, is_far)
 
 
-def are_many_numbers(classes: tuple[str, ...]) -> bool:
+def look_like_regression(classes: tuple[str, ...]) -> bool:
     """Return True if the class labels look like regression targets."""
     return len(classes) > _MANY_CLASSES and all(name.lstrip("-").isdecimal() for name in classes)
 
@@ -70,7 +70,7 @@ def class_warnings(encoding: Encoding) -> tuple[str, ...]:
         for names in spellings.values()
         if len(names) > 1
     ]
-    if len(encoding.shape) == 1 and are_many_numbers(classes):
+    if len(encoding.shape) == 1 and look_like_regression(classes):
         warnings.append(
             f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
             f"treated as a class; {REGRESSION_HINT}; otherwise set classes to confirm"

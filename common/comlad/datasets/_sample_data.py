@@ -11,7 +11,13 @@ import numpy as np
 
 from comlad.config import require
 from comlad.datasets._data import Arrays, Data
-from comlad.datasets._encoding import Encoding, Scales, balanced_weights, class_names, normal_name
+from comlad.datasets._encoding import (
+    Encoding,
+    Scales,
+    balanced_weights,
+    class_names,
+    normalized_label,
+)
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed
 from comlad.datasets._sources import read_samples, resolve_data
@@ -20,9 +26,8 @@ from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.errors import ConfigError
 from comlad.rng import Stream, run_generator
 
-# The value of the key `data` for federated data, and the keys that require it.
-DEVICES = "devices"
-_DEVICE_KEYS = ("test", "columns", "shape", "means", "deviations", "label_scale")
+DEVICES = "devices"  # the value of the key `data` for federated data
+SCALE_KEYS = ("means", "deviations", "label_scale")
 _HELD_OUT = 0.2
 _MAX_CLASSES = 10**6
 
@@ -96,7 +101,8 @@ class SampleData:
     )
     # Keys that are never sent to devices.
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test",)
-    DEVICE_KEYS: ClassVar[tuple[str, ...]] = _DEVICE_KEYS
+    # Keys that require federated data.
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ("test", "columns", "shape", *SCALE_KEYS)
 
     data: str = "digits"
     label: str = "label"
@@ -134,9 +140,7 @@ class SampleData:
             return
         for key, default in (("label", "label"), ("owner", None)):
             if getattr(self, key) != default and not is_table_file(self.data):
-                raise _conflict(
-                    key, "names a column, but data is not a .csv, .tsv or .parquet file"
-                )
+                raise _conflict(key, "requires that data is a CSV, TSV or Parquet file")
         self._forbid(self.DEVICE_KEYS, 'can only be set with data = "devices"')
 
     def _forbid(self, keys: tuple[str, ...], reason: str) -> None:
@@ -149,7 +153,7 @@ class SampleData:
         if self.is_regression():
             self._forbid(("classes", "class_weights"), "cannot be set in a regression")
         if classes is not None:
-            count = classes if isinstance(classes, int) else len({*map(normal_name, classes)})
+            count = classes if isinstance(classes, int) else len({*map(normalized_label, classes)})
             distinct = isinstance(classes, int) or count == len(classes)
             requirement = "must be a list of two or more distinct labels, or their number"
             require(distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
@@ -159,15 +163,13 @@ class SampleData:
 
     def _check_device_keys(self) -> None:
         reason = 'cannot be combined with data = "devices"'
-        self._forbid(
-            ("owner", "split", "split_among", "sizes"), f"{reason}, which is already split"
-        )
+        self._forbid(("owner", "split", "split_among", "sizes"), f"{reason}: it is already split")
         if self.weights == "scaled":
             raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
         columns, shape = self.columns, self.shape
         needed = {
             "columns (or shape)": not (columns or shape),
-            "classes": self.classes is None and not self.takes_numbers(),
+            "classes": self.classes is None and not self.accepts_real_labels(),
             "numeric class_weights": self.class_weights == "balanced",
         }
         if self.test is None and (missing := " and ".join(filter(needed.get, needed))):
@@ -213,7 +215,7 @@ class SampleData:
 
     @property
     def splits_among_honest(self) -> bool:
-        """True if the data is split among the honest devices only, when each keeps its subset."""
+        """True if only honest devices get a share of the data, provided that tasks are fixed."""
         if self.split_among is not None:
             return self.split_among == "honest"
         return self.data != DEVICES and self._split_kind != "owner" and self.sizes is None
@@ -261,7 +263,7 @@ class SampleData:
         return self.preprocessed(encoding.scaled(features, labels))
 
     def class_arrays(self, encoding: Encoding) -> Arrays:
-        """The training arrays `classes` and `class_weights`, where the settings define them."""
+        """The training arrays `classes` and `class_weights`, if they apply."""
         if encoding.classes is None:
             return {}
         count, weights = len(encoding.classes), self.class_weights
@@ -290,7 +292,7 @@ class SampleData:
     def is_regression(self) -> bool:
         return False
 
-    def takes_numbers(self) -> bool:
+    def accepts_real_labels(self) -> bool:
         """Return True if labels may be real numbers."""
         return self.is_regression()
 
@@ -321,7 +323,7 @@ class SampleData:
         """Hold out samples unless there is a test set, and split the rest into subsets."""
         if samples.test:
             self._forbid(("held_out",), "cannot be set, because the data includes a test set")
-        # Tables default to IID: a label split gives a rare class as many devices as a frequent one.
+        # Tables default to IID, because their classes are often too imbalanced for a label split.
         are_image_classes = samples.features.ndim > 2 and not self.is_regression()
         kept, sizes, held_out = split_samples(
             samples.labels,

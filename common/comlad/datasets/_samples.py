@@ -92,10 +92,8 @@ def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> 
     return ConfigError(f"{source}: {problem}", key="data", code=code)
 
 
-def check_data(
-    is_valid: bool, source: str, problem: str, code: ErrorCode = "invalid-value"
-) -> None:
-    if not is_valid:
+def check_data(valid: bool, source: str, problem: str, code: ErrorCode = "invalid-value") -> None:
+    if not valid:
         raise data_error(source, problem, code)
 
 
@@ -149,9 +147,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple
         raise data_error(source, problem, "not-finite")
     kind = labels.dtype.kind
     check_data(kind in "biufU", source, f"{y} must be numbers or strings", "wrong-type")
-    check_data(
-        kind != "f" or np.isfinite(labels).all(), source, f"{y} must be finite", "not-finite"
-    )
+    is_finite = kind != "f" or np.isfinite(labels).all()
+    check_data(is_finite, source, f"{y} must be finite", "not-finite")
     if features.ndim < 2 or labels.shape != features.shape[:1] or 0 in features.shape[1:]:
         problem = f"{x} and {y} have shapes {features.shape} and {labels.shape}"
         raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")

@@ -11,7 +11,7 @@ from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
 from comlad.datasets._libsvm import read_libsvm
 from comlad.datasets._npz import read_npz
-from comlad.datasets._samples import Array, Samples, check_data, data_error
+from comlad.datasets._samples import Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
 
 # The datasets that ship with scikit-learn.
@@ -93,7 +93,7 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
     path = Path(source)
     if path.is_dir() or has_idx_files(path):
         return read_idx_directory(source)
-    check_data(not is_idx_file(path), source, "name the directory instead of a single IDX file")
+    check_data(not is_idx_file(path), source, "this is a single IDX file; use its directory")
     if not path.is_file():
         check_data(not path.suffix, source, "the file does not exist", "unreadable")
         hint = "".join(f"did you mean {x!r}? " for x in get_close_matches(path.name, NAMED, n=1))
@@ -108,19 +108,17 @@ def _read_packaged(name: str) -> Samples:
     try:
         datasets = import_module("sklearn.datasets")
     except ImportError as error:
-        problem = "this dataset requires scikit-learn: pip install 'comlad[lab]'"
+        problem = "this dataset requires scikit-learn; run pip install 'comlad[lab]'"
         raise data_error(name, problem, "not-installed") from error
-    features, labels, columns = _load(getattr(datasets, f"load_{name.replace('-', '_')}"))
+    loaded = _load(getattr(datasets, f"load_{name.replace('-', '_')}"))
     if name == "digits":
-        return Samples.checked(name, features.reshape(-1, 8, 8) / 16, labels)
-    return Samples.checked(name, features, labels, columns=columns)
+        return Samples.checked(name, loaded.data.reshape(-1, 8, 8) / 16, loaded.target)
+    columns = tuple(map(str, loaded.feature_names))
+    return Samples.checked(name, loaded.data, loaded.target, columns=columns)
 
 
 @cache  # a study of many small runs would otherwise spend a third of its time parsing text
-def _load(loader: Any) -> tuple[Array, Array, tuple[str, ...]]:
-    """The read-only features and labels of a scikit-learn dataset, and its column names."""
+def _load(loader: Any) -> Any:
     loaded = loader()
-    features, labels = loaded["data"], loaded["target"]
-    features.setflags(write=False)
-    labels.setflags(write=False)
-    return features, labels, tuple(map(str, loaded["feature_names"]))
+    loaded.data.flags.writeable = loaded.target.flags.writeable = False
+    return loaded

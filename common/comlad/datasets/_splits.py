@@ -48,17 +48,21 @@ def split_samples(
             subset_of = sized_dirichlet_split(labels[train], sizes, alpha, rng)
         else:
             at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
-            subset_of = sized_similarity_split(labels[train], sizes, at_random)
+            counts = (at_random * np.array(sizes)).astype(np.intp)
+            shuffled, ordered = (np.arange(subsets).repeat(x) for x in (counts, sizes - counts))
+            subset_of = similarity_split(labels[train], shuffled, ordered)
     elif split == "label":
         subset_of = label_split(labels[train], subsets)
     elif split == "dirichlet":
         subset_of = dirichlet_split(_as_classes(labels[train]), subsets, alpha, rng)
     elif split == "similarity":
-        subset_of = similarity_split(labels[train], subsets, similarity)
+        count = int(similarity * len(train))
+        shuffled, ordered = (_even_split(x, subsets) for x in (count, len(train) - count))
+        subset_of = similarity_split(labels[train], shuffled, ordered)
     elif split == "owner":
         subset_of = owner_split(owners, subsets)[train]
     else:
-        subset_of = rng.permutation(np.arange(len(train)) * subsets // len(train))
+        subset_of = rng.permutation(_even_split(len(train), subsets))
     counts = np.bincount(subset_of, minlength=subsets)
     if counts.min() == 0:
         message = f'split = "{split}" leaves some of the {subsets} subsets without training samples'
@@ -86,8 +90,7 @@ def label_split(labels: NDArray[Any], subsets: int) -> NDArray[np.intp]:
     ranks[order] = np.arange(len(labels)) - np.repeat(np.cumsum(counts) - counts, counts)
     sizes = counts[codes]
     # Integer arithmetic, so that rounding cannot move a sample across a boundary.
-    subset_of: NDArray[np.intp] = (codes * sizes + ranks) * subsets // (len(classes) * sizes)
-    return subset_of
+    return np.asarray((codes * sizes + ranks) * subsets // (len(classes) * sizes))
 
 
 def dirichlet_split(
@@ -99,29 +102,28 @@ def dirichlet_split(
         for label in np.unique(labels):
             members = rng.permutation(np.flatnonzero(labels == label))
             shares = np.cumsum(rng.dirichlet(np.full(subsets, alpha)))[:-1]
-            subset_of[members] = np.searchsorted(
-                shares, np.arange(len(members)) / len(members), "right"
-            )
+            positions = np.arange(len(members)) / len(members)
+            subset_of[members] = shares.searchsorted(positions, "right")
         if np.bincount(subset_of, minlength=subsets).min() > 0:
             return subset_of
     message = f"alpha = {alpha} left a subset empty in all {_DIRICHLET_DRAWS} attempts"
     raise ConfigError(f"{message}; increase it or use fewer devices", key="alpha")
 
 
-def similarity_split(labels: NDArray[Any], subsets: int, similarity: float) -> NDArray[np.intp]:
-    """Assign a fraction γ of the samples at random, and the rest in label order.
+def similarity_split(
+    labels: NDArray[Any], shuffled: NDArray[np.intp], ordered: NDArray[np.intp]
+) -> NDArray[np.intp]:
+    """Assign the first samples to the subsets `shuffled`, and the rest to `ordered` in label order.
 
-    The samples must already be shuffled. Both groups are divided evenly (Karimireddy et al., ICML
-    2020, Section 7; ByzFL's gamma_similarity_niid).
+    The samples must be in random order (Karimireddy et al., ICML 2020, Section 7; ByzFL's
+    gamma_similarity_niid).
     """
-    count = int(similarity * len(labels))
-    subset_of = np.empty(len(labels), np.intp)
-    subset_of[:count] = np.arange(count) * subsets // max(count, 1)
-    rest = len(labels) - count
-    subset_of[count + np.argsort(labels[count:], kind="stable")] = (
-        np.arange(rest) * subsets // max(rest, 1)
-    )
-    return subset_of
+    ranks = np.argsort(labels[len(shuffled) :], kind="stable").argsort()
+    return np.concatenate([shuffled, ordered[ranks]])
+
+
+def _even_split(samples: int, subsets: int) -> NDArray[np.intp]:
+    return np.arange(samples) * subsets // max(samples, 1)
 
 
 def sized_dirichlet_split(
@@ -138,17 +140,6 @@ def sized_dirichlet_split(
         # Never zero, because the preferred classes may run out.
         odds = rng.dirichlet(np.full(len(classes), alpha))[codes[left]] + 1e-12
         subset_of[rng.choice(left, sizes[subset], replace=False, p=odds / odds.sum())] = subset
-    return subset_of
-
-
-def sized_similarity_split(
-    labels: NDArray[Any], sizes: Sequence[int], similarity: float
-) -> NDArray[np.intp]:
-    """Like `similarity_split`, for subsets of the given sizes."""
-    subsets, at_random = np.arange(len(sizes)), (similarity * np.array(sizes)).astype(np.intp)
-    count, subset_of = at_random.sum(), np.empty(len(labels), np.intp)
-    subset_of[:count] = subsets.repeat(at_random)
-    subset_of[count + np.argsort(labels[count:], kind="stable")] = subsets.repeat(sizes - at_random)
     return subset_of
 
 

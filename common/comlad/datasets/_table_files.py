@@ -66,8 +66,8 @@ def read_table(
 def read_private_table(source: str, label: str) -> Samples:
     """Read a table, and mark rows with a missing or non-numeric feature as empty.
 
-    The server chooses the label column. If text in the other columns caused an error, the server
-    could choose a different one and learn whether any label is non-numeric, such as "4b".
+    The server chooses the label column. If a non-numeric feature caused an error, the server could
+    declare the labels a feature and learn whether any of them is non-numeric, such as "4b".
     """
     names, features, texts, _, _ = _Reader(source, label, is_lenient=True).read()
     is_invalid, labels = ~np.isfinite(features), np.array(texts[label])
@@ -125,7 +125,7 @@ class _Reader:
             reader = csv.reader(file, delimiter=delimiter, strict=True)
             try:
                 header = [name.strip() for name in next(reader, [])]
-                problem = f"the first line must have the column names, separated by {delimiters}"
+                problem = f"the first line must contain the column names, separated by {delimiters}"
                 is_header = len(header) > 1 or self.columns is not None
                 check_data(is_header, self.source, problem, "unreadable")
                 names, texts = self._select(header)
@@ -157,7 +157,7 @@ class _Reader:
         try:
             from pyarrow import ArrowException, parquet, types
         except ImportError as error:
-            problem = "Parquet files require pyarrow: pip install 'comlad[parquet]'"
+            problem = "Parquet files require pyarrow; run pip install 'comlad[parquet]'"
             raise data_error(self.source, problem, "not-installed") from error
         numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
         try:

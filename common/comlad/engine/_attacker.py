@@ -8,7 +8,7 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
-from comlad.attacks import Attack, HonestVectors, PoisonsData, ScalesOwnVector, StatefulAttack, View
+from comlad.attacks import Attack, HonestVectors, PoisonsData, StatefulAttack, View
 from comlad.compression import Compressor, Draws, Payload, chain_stages, matches_its_bytes
 from comlad.config import has_shortcut, require
 from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
@@ -143,7 +143,7 @@ class _Attacker:
         scales = has_shortcut(type(self.attack), "__call__", "own_factor")
         if not scales or self.has_state or self.poisons_data:
             return None
-        return cast("ScalesOwnVector", self.attack).own_factor
+        return getattr(self.attack, "own_factor", None)
 
     @cached_property
     def full_method(self) -> DeviceMethod:

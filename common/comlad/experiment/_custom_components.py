@@ -18,7 +18,7 @@ def check_custom_components(experiment: Experiment, objective: Objective) -> Non
             _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch_size")
     with error_context("[aggregator]"):
         for component in (experiment.aggregator.rule, *experiment.aggregator.before):
-            for shortcut in ("column_rule", "column_transform", "aggregate_sparse"):
+            for shortcut in ("column_reducer", "column_transform", "aggregate_sparse"):
                 _require_both(component, shortcut, "__call__")
     with error_context("[attack]"):
         _require_both(experiment.attack, "own_factor", "__call__")

@@ -131,7 +131,7 @@ class Experiment:
         devices, is_central = self.devices, not is_on_devices(self.problem)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified = dict(enumerate(devices.samples or ()))
-        return Weighting.of(stated, tolerate, certified, devices.cap, are_true=is_central)
+        return Weighting.of(stated, tolerate, certified, devices.cap, are_measured=is_central)
 
     def load_data(self) -> Data:
         """Load the data, and split it into one subset per device according to `split_among`."""

@@ -19,7 +19,7 @@ from comlad.aggregation import (
 )
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
-from comlad.fedavg._averages import Metrics, common_metrics, trimmed_averages
+from comlad.fedavg._metrics import Metrics, common_metrics, trimmed_averages
 from comlad.fedavg._model import GlobalModel, Trained
 
 
@@ -27,7 +27,7 @@ class RobustAveraging:
     """The replies of one round, and the aggregation of their models and metrics.
 
     Call `start`, then `accept` or `reject` for each reply, then `next_model` and `average_metrics`.
-    With weights, call `state_samples` before `accept`. The order of the replies does not matter.
+    With weights, call `record_sample_count` before `accept`. Replies may arrive in any order.
 
     Args:
         f: The number or fraction of the sampled clients that may be Byzantine. With weights, a
@@ -68,7 +68,7 @@ class RobustAveraging:
         self._is_weighted, self._cap, self._quorum = is_weighted, cap, quorum
         self._certified = {client: int(count) for client, count in (certified or {}).items()}
         self._rng = np.random.default_rng(rng)
-        self._stated: dict[Any, int] = {}  # the first count that each client reported
+        self._reported: dict[Any, int] = {}  # the first count that each client reported
         self._warnings: list[str] = []  # the previous round's warnings about weights
         self._previous: NDArray[np.float64] | None = None  # the previous aggregate
         self.start(())
@@ -76,14 +76,14 @@ class RobustAveraging:
             aggregation.check_weighted()
             self._weighting().check(aggregation, "f")
 
-    def start(self, asked: Collection[Any]) -> None:
-        """Start a round with these clients; more may be added to `asked` later."""
-        self.asked = set(asked)
+    def start(self, sampled: Collection[Any]) -> None:
+        """Start a round with these clients; more may be added to `sampled` later."""
+        self.sampled = set(sampled)
         self.accepted: dict[Any, Metrics] = {}
         self._trained: dict[Any, Trained] = {}
         self._rejected: set[Any] = set()
 
-    def state_samples(self, client: Any, count: Any, key: str) -> None:
+    def record_sample_count(self, client: Any, count: Any, key: str) -> None:
         """Record the sample count that a client reports under `key`; only its first count is used.
 
         Raises:
@@ -96,7 +96,7 @@ class RobustAveraging:
         if not is_sample_count(count):
             found = reprlib.repr(count)
             raise MessageError(f"{key} must be {SAMPLE_COUNT}, but is {found}", key=key)
-        self._stated.setdefault(client, int(count))
+        self._reported.setdefault(client, int(count))
 
     def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
         """Keep a validated reply, unless the client has already replied."""
@@ -108,7 +108,7 @@ class RobustAveraging:
     def reject(self, client: Any, reason: MessageError) -> None:
         """Warn about a malformed reply, and count its client as Byzantine."""
         self._warn(f"the reply of {self._noun} {client} is rejected: {reason}")
-        if client not in self.accepted:  # otherwise f would drop although its vector stays
+        if client not in self.accepted:  # an accepted vector must not lower f
             self._rejected.add(client)
 
     def next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]] | None:
@@ -122,7 +122,7 @@ class RobustAveraging:
         return None
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
-        """Each client's values of the metrics that all honest clients report, and its weight."""
+        """Each client's metrics and weight, limited to the metrics of all honest clients."""
         if sum(self._weighting().weights[client] for client in self.accepted) >= 2**63:
             return []
         weights, f = self._weights()
@@ -139,17 +139,20 @@ class RobustAveraging:
 
     def _shortfall(self) -> str | None:
         """The reason why this round cannot be aggregated; None if it can."""
-        n, asked = len(self.accepted), len(self.asked)
-        if n < (quorum := self._quorum or asked // 2 + 1):
-            return f"{n} of {asked} replies were accepted, but the quorum is {quorum}"
+        n, sampled = len(self.accepted), len(self.sampled)
+        if n < (quorum := self._quorum or sampled // 2 + 1):
+            return f"{n} of {sampled} replies were accepted, but the quorum is {quorum}"
         if not self._is_weighted:
-            if self._f and not tolerated_count(self._f, asked):
-                return f"f = {self._f} rounds down to 0 of {asked} {self._noun}s; increase f"
+            if self._f and not tolerated_count(self._f, sampled):
+                return f"f = {self._f} rounds down to 0 of {sampled} {self._noun}s; increase f"
             return self._aggregation.shortfall(n, self._weights_and_f()[1])
         weighting = self._weighting()
         if (reason := weighting.shortfall(self._aggregation, "f")) is not None:
             return reason
-        self._warn_once(weighting.warnings(self._aggregation))
+        previous, self._warnings = self._warnings, weighting.warnings(self._aggregation)
+        for warning in self._warnings:
+            if warning not in previous:
+                self._warn(warning)
         weights, f = self._weights()
         return self._aggregation.sample_shortfall(int(weights.sum()), f)
 
@@ -159,7 +162,7 @@ class RobustAveraging:
         if self._is_weighted:
             return weights, f
         # Missing clients may be honest, so they lower f only as far as the aggregator requires.
-        missing = len(self.asked) - len(weights) - len(self._rejected)
+        missing = len(self.sampled) - len(weights) - len(self._rejected)
         return weights, self._aggregation.largest_f(len(weights), f, max(f - missing, 0))
 
     def _next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]]:
@@ -180,21 +183,14 @@ class RobustAveraging:
         return arrays
 
     def _weights(self) -> tuple[NDArray[np.int64], int]:
-        """The weights of the accepted replies, and how much of them may be Byzantine."""
+        """The weights of the accepted replies, and the weight that may be Byzantine."""
         weighting = self._weighting()
         return weighting.of_devices(sorted(self.accepted)), weighting.byzantine(self._rejected)
 
     def _weighting(self) -> Weighting:
         if not self._is_weighted:
-            return Weighting.of(dict.fromkeys(self.asked, 1), self._f)
-        stated, f = {i: self._stated[i] for i in self.asked if i in self._stated}, self._f
+            return Weighting.of(dict.fromkeys(self.sampled, 1), self._f)
+        reported, f = {i: self._reported[i] for i in self.sampled if i in self._reported}, self._f
         if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
-            f = max(f - len(self._rejected - stated.keys()), 0)
-        return Weighting.of(stated, f, self._certified, self._cap, noun=self._noun)
-
-    def _warn_once(self, warnings: list[str]) -> None:
-        """Log the warnings that the previous round did not have."""
-        former, self._warnings = self._warnings, warnings
-        for warning in warnings:
-            if warning not in former:
-                self._warn(warning)
+            f = max(f - len(self._rejected - reported.keys()), 0)
+        return Weighting.of(reported, f, self._certified, self._cap, noun=self._noun)

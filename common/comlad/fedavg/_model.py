@@ -54,7 +54,7 @@ class GlobalModel:
                 self._parameters[name] = slice(self._size, self._size + array.size)
                 self._size += array.size
         if not self._size:
-            raise ConfigError("the model has no float array that is not a buffer", code="missing")
+            raise ConfigError("the model has only buffers and no parameters", code="missing")
         widest = max(arrays[name].itemsize for name in self._parameters)
         self._dtype = np.dtype(np.float32 if widest <= 4 else np.float64)
 
@@ -72,15 +72,16 @@ class GlobalModel:
             name = quoted(min(unknown))
             raise MessageError(f"array {name} is not in the global model", code="unknown-name")
         update, buffers = np.empty(self._size, self._dtype), {}
-        for name, own in self._arrays.items():
-            _check_like(name, sent := arrays[name], own)
+        for name, current in self._arrays.items():
+            _check_like(name, sent := arrays[name], current)
             if name in self._parameters:
                 values = update[self._parameters[name]]
                 values[:] = sent.ravel()
                 if not are_differences:
-                    values -= own.ravel()
+                    values -= current.ravel()
             else:
-                values = buffers[name] = (own + sent if are_differences else sent).astype(own.dtype)
+                values = current + sent if are_differences else sent
+                values = buffers[name] = values.astype(current.dtype)
             if not np.isfinite(values).all():
                 raise MessageError(f"array {name!r} contains infinity or NaN", code="not-finite")
         return Trained(update, buffers)
@@ -95,12 +96,12 @@ class GlobalModel:
             ConfigError: The next model would not be finite.
         """
         arrays = {}
-        for name, own in self._arrays.items():
+        for name, current in self._arrays.items():
             if name in self._parameters:
-                new = own.ravel() + update[self._parameters[name]]
+                new = current.ravel() + update[self._parameters[name]]
             else:
                 new = _medians(np.stack([each[name].ravel() for each in buffers]), weights)
-            arrays[name] = new.reshape(own.shape).astype(own.dtype)
+            arrays[name] = new.reshape(current.shape).astype(current.dtype)
             if not np.isfinite(arrays[name]).all():
                 raise ConfigError(f"array {name!r} would not be finite", code="not-finite")
         return arrays
@@ -119,12 +120,12 @@ def quoted(text: str) -> str:
     return repr(text if len(text) <= 200 else f"{text[:200]}…")
 
 
-def _check_like(name: str, sent: NDArray[Any], own: NDArray[Any]) -> None:
-    if sent.shape != own.shape:
-        message = f"array {name!r} has shape {reprlib.repr(sent.shape)}, expected {own.shape}"
+def _check_like(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
+    if sent.shape != current.shape:
+        message = f"array {name!r} has shape {reprlib.repr(sent.shape)}, expected {current.shape}"
         raise MessageError(message, code="wrong-size")
-    if sent.dtype.kind not in (_FLOATS if own.dtype.kind in _FLOATS else _INTEGERS):
-        message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {own.dtype}"
+    if sent.dtype.kind not in (_FLOATS if current.dtype.kind in _FLOATS else _INTEGERS):
+        message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
         raise MessageError(message, code="wrong-type")
 
 

@@ -19,7 +19,7 @@ from comlad.flower._npy import read_array
 logger = logging.getLogger("flwr.comlad")
 
 # The upper limit of the search for the minimum number of nodes.
-_MOST_NODES = 10_000
+_MAX_NODES = 10_000
 
 Record = TypeVar("Record")
 
@@ -40,7 +40,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     Args:
         aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
         f: The number or fraction of a round's nodes that may be Byzantine. With weights, a fraction
-            refers to the samples, and a number covers the largest nodes.
+            refers to the samples, and a number assumes that the largest nodes are Byzantine.
         weights: "samples" weights each node by the first sample count that it reports. None weights
             all nodes equally.
         samples: Certified sample counts by node ID, which limit each node's weight. Unlisted nodes
@@ -91,8 +91,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
             for _ in range(2)
         )
         if (nodes := options.get("min_train_nodes")) is None:
-            enough = (n for n in range(1, _MOST_NODES) if self._shortfall(n) is None)
-            nodes = next(enough, _MOST_NODES)
+            enough = (n for n in range(1, _MAX_NODES) if self._shortfall(n) is None)
+            nodes = next(enough, _MAX_NODES)
             options["min_train_nodes"] = max(nodes, 2)
         if (reason := self._shortfall(nodes)) is not None:
             raise ConfigError(reason, key="f", code="too-few-replies")
@@ -132,7 +132,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """The next model, or None if it does not change, and the metrics."""
-        if self._model is None or not self._training.asked:
+        if self._model is None or not self._training.sampled:
             return None, None
         self._check_replies(self._training, server_round, replies, self._model)
         arrays = self._training.next_model(self._model)
@@ -142,7 +142,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
-        if not self._evaluation.asked:
+        if not self._evaluation.sampled:
             return None
         self._check_replies(self._evaluation, server_round, replies)
         return self._average_metrics(self._evaluation)
@@ -165,18 +165,18 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
                 self._accept(averaging, node, reply.content, model)
             except MessageError as error:
                 averaging.reject(node, error)
-        counts = server_round, len(averaging.accepted), len(averaging.asked)
+        counts = server_round, len(averaging.accepted), len(averaging.sampled)
         logger.info("round %d: %d of %d replies accepted", *counts)
 
     def _accept(
         self, averaging: RobustAveraging, node: int, content: RecordDict, model: GlobalModel | None
     ) -> None:
         metrics, trained = dict(_only(content.metric_records, "MetricRecord")), None
-        stated = metrics.pop(self.weighted_by_key, None)
+        reported = metrics.pop(self.weighted_by_key, None)
         if self.samples and model is None:  # test sample counts are not certified
-            stated = self.samples.get(node)
+            reported = self.samples.get(node)
         if self.weights is not None:
-            averaging.state_samples(node, stated, f"metric {self.weighted_by_key!r}")
+            averaging.record_sample_count(node, reported, f"metric {self.weighted_by_key!r}")
         if model is not None:
             arrays = _only(content.array_records, "ArrayRecord")
             trained = model.read({name: read_array(name, sent) for name, sent in arrays.items()})

@@ -40,7 +40,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
     Args:
         aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
         f: The number or fraction of the clients that may be Byzantine. With `samples`, a fraction
-            refers to the samples, and a number covers the largest clients.
+            refers to the samples, and a number assumes that the largest clients are Byzantine.
         samples: The sample count of each client by name; unlisted clients are rejected. "steps"
             weights each client by the first NUM_STEPS_CURRENT_ROUND that it reports, which may be
             false. None weights all clients equally.
@@ -98,7 +98,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         """Record the model that is sent to a client, and warn if NVFlare selects a best model."""
         super().handle_event(event_type, fl_ctx)
         if event_type == AppEventType.BEFORE_TRAIN_TASK:
-            self._averaging.asked.add(fl_ctx.get_peer_context().get_identity_name())
+            self._averaging.sampled.add(fl_ctx.get_peer_context().get_identity_name())
             if not self._sent:
                 task = fl_ctx.get_prop(AppConstants.TRAIN_SHAREABLE)
                 self._sent = dict(from_shareable(task).data)
@@ -116,10 +116,10 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
     def accept_model(self, model: FLModel) -> None:
         client, key = model.meta["client_name"], FLMetaKey.NUM_STEPS_CURRENT_ROUND
         try:
-            if isinstance(self.samples, Mapping):  # steps say little about samples
-                self._averaging.state_samples(client, self.samples.get(client), "samples")
+            if isinstance(self.samples, Mapping):  # certified counts replace step counts
+                self._averaging.record_sample_count(client, self.samples.get(client), "samples")
             elif self.samples is not None:
-                self._averaging.state_samples(client, model.meta.get(key), key)
+                self._averaging.record_sample_count(client, model.meta.get(key), key)
             are_differences = model.params_type == ParamsType.DIFF
             trained = self._model().read(_arrays(model.params), are_differences=are_differences)
         except MessageError as error:
@@ -141,9 +141,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
 
     def _model(self) -> GlobalModel:
         if not self._sent:
-            raise ConfigError(
-                "the job has no model; give the recipe an initial one", code="missing"
-            )
+            raise ConfigError("the job has no initial model; set one in the recipe", code="missing")
         return GlobalModel(_arrays(self._sent), self.buffers)
 
 

@@ -119,7 +119,7 @@ class Privacy:
                 "deviations (and label_scale for a regression)"
             )
             raise ConfigError(message, key="problem.standardize", code="conflict")
-        if problem.classes is None and not problem.takes_numbers():
+        if problem.classes is None and not problem.accepts_real_labels():
             message = "[privacy] requires [problem] classes; inferring them would leak the labels"
             raise ConfigError(message, key="problem.classes", code="missing")
 

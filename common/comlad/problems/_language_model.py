@@ -57,7 +57,7 @@ class LanguageModel(Pretrained):
     tokenizer: str | None = None
     length: int = 128
 
-    # `data` is sent, or devices would use its default; `announced` removes the path from it.
+    # `data` must be sent, otherwise devices would use its default. `announced` hides the path.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
     DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
     alpha: ClassVar[float] = 0.5
@@ -99,7 +99,7 @@ class LanguageModel(Pretrained):
         ids = np.zeros((1, min(self.length, 8)), np.int64)
         return {"features": ids, "labels": ids + 1}
 
-    def takes_numbers(self) -> bool:
+    def accepts_real_labels(self) -> bool:
         return True
 
     def classes_of(self, source: str, labels: NDArray[Any]) -> None:

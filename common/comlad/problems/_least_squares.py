@@ -1,12 +1,16 @@
-"""Over-parameterized least squares, which is Polyak-Łojasiewicz but not strongly convex."""
+"""Least squares: an over-parameterized synthetic problem, and ridge regression on samples."""
 
 from dataclasses import dataclass
 
 import numpy as np
 
 from comlad.config import require
-from comlad.datasets import Data
-from comlad.problems._linear_models import LinearModelObjective
+from comlad.datasets import Arrays, Data, SampleData
+from comlad.problems._linear_models import (
+    LinearModelObjective,
+    RegularizedObjective,
+    float_features,
+)
 from comlad.problems._protocol import Floats, Indices
 from comlad.problems._subsets import check_synthetic, required_arrays
 from comlad.rng import Stream, run_generator
@@ -55,9 +59,8 @@ class LeastSquares:
         require(self.shared or self.samples >= subsets, "samples", self.samples, requirement)
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
         features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
-        solutions = rng.normal(0, 1, self.dimension) + self.heterogeneity * rng.normal(
-            0, 1, (subsets, self.dimension)
-        )
+        center = rng.normal(0, 1, self.dimension)
+        solutions = center + self.heterogeneity * rng.normal(0, 1, (subsets, self.dimension))
         subset_of = np.arange(self.samples) * subsets // self.samples
         targets = (features * solutions[subset_of]).sum(axis=1)
         if self.shared:
@@ -67,8 +70,8 @@ class LeastSquares:
         return Data({"features": features, "targets": targets, "sizes": sizes})
 
     def objective(self, data: Data) -> "LeastSquaresObjective":
-        features, targets, sizes = required_arrays(data.train, "features", "targets", "sizes")
-        return LeastSquaresObjective(features, targets, sizes, data.train.get("scales"))
+        (targets,) = required_arrays(data.train, "targets")
+        return LeastSquaresObjective(Data({**data.train, "labels": targets}))
 
 
 class LeastSquaresObjective(LinearModelObjective):
@@ -81,3 +84,48 @@ class LeastSquaresObjective(LinearModelObjective):
     def loss(self, model: Floats) -> float:
         residuals = self.features @ model - self.labels
         return float((residuals**2).mean() / 2)
+
+
+@dataclass(frozen=True, slots=True)
+class RidgeRegression(SampleData):
+    """Linear regression with a bias and an optional L2 penalty.
+
+    Each sample z gets a constant feature of 1, and the labels y are standardized. With m_k samples
+    in subset k and the default `weights`,
+
+        f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
+
+    The reported loss is F/N. With P standardized features, gradient descent converges for every
+    learning rate below 2 / (P + λ). Larger rates work if the features are weakly correlated.
+
+    Args:
+        regularization: λ; 0 gives ordinary least squares.
+    """
+
+    data: str = "diabetes"
+    regularization: float = 0.0
+
+    def __post_init__(self) -> None:
+        SampleData.__post_init__(self)
+        weight = self.regularization
+        require(0 <= weight < np.inf, "regularization", weight, "must be finite and at least 0")
+
+    def is_regression(self) -> bool:
+        return True
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        rows = arrays["features"].reshape(len(arrays["features"]), -1)
+        return {**arrays, "features": float_features(rows, bias=True)[:]}
+
+    def coefficients(self, model: Floats, features: int) -> Floats:
+        return model.reshape(features + 1, 1)
+
+    def objective(self, data: Data) -> "RidgeObjective":
+        return RidgeObjective(data, self.regularization)
+
+
+class RidgeObjective(RegularizedObjective, LeastSquaresObjective):
+    """f_k(x) = s_k Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2."""
+
+    def loss(self, model: Floats) -> float:
+        return super().loss(model) + self._weight * float(model @ model) / 2

@@ -2,36 +2,38 @@
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from copy import copy
+from math import prod
 from typing import Any, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.datasets import Data
-from comlad.problems._features import float_features
 from comlad.problems._protocol import Floats, Indices
-from comlad.problems._sample_clipping import clipped_sum
+from comlad.problems._sample_clipping import clipped_sum, squared_norms
 from comlad.problems._scores import scores
-from comlad.problems._subsets import SampleObjective, required_arrays
+from comlad.problems._subsets import SampleObjective, check_shapes
 
 # The number of columns to multiply at once.
 _BLOCK = 8192
+# The number of rows to convert at once, which avoids a float64 copy of the whole matrix.
+_ROWS = 4096
 
 
 class LinearModelObjective(SampleObjective):
     """f_k(x) = s_k Σ_{D_k} l(<x, z>, y), for samples with features z and labels y.
 
     A sample's gradient is l'(<x, z>, y) z, so a subclass only supplies the derivative l' and the
-    total loss.
+    total loss. With K outputs, x is a flattened (P, K) matrix.
     """
 
-    def __init__(
-        self, features: NDArray[Any], labels: NDArray[Any], sizes: NDArray[Any], scales: Any = None
-    ) -> None:
-        super().__init__(features.shape, labels, sizes, scales)
-        self.features = float_features(features)
-        self.labels = labels.astype(np.float64)
+    def __init__(self, data: Data, bias: bool = False) -> None:
+        super().__init__(data)
+        check_shapes(self.features.shape, self.labels.shape)
+        self.features = float_features(self.features, bias)
+        self.labels = self.labels.astype(np.float64)
+        self._shape: tuple[int, ...] = self.features.shape[1:]  # of the model
+        self._squares: dict[int, Floats] = {}  # squared feature norms, by subset
 
     @abstractmethod
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
@@ -39,15 +41,16 @@ class LinearModelObjective(SampleObjective):
 
     @property
     def dimension(self) -> int:
-        return int(self.features.shape[1])
+        return prod(self._shape)
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        result = np.empty((len(subsets), len(model)))
+        result, weights = np.empty((len(subsets), len(model))), model.reshape(self._shape)
         # One product per subset: the rounding of a joint product could depend on their number.
         for row, subset in zip(result, subsets, strict=True):
             members = slice(self._starts[subset], self._starts[subset + 1])
             features = self.features[members]
-            np.matmul(self.derivatives(features @ model, members), features, out=row)
+            derivatives = self.derivatives(features @ weights, members)
+            np.matmul(features.T, derivatives, out=row.reshape(self._shape))
         result *= self._scale or self.scales[subsets, None]
         return result
 
@@ -71,23 +74,23 @@ class LinearModelObjective(SampleObjective):
         for row, subset in zip(result, subsets.tolist(), strict=True):
             members = slice(self._starts[subset], self._starts[subset + 1])
             features = self.features[members]
-            derivatives = self.derivatives(features @ model, members)
-            row[:] = clipped_sum(features, derivatives[:, None], clips[members])
+            if subset not in self._squares:
+                self._squares[subset] = squared_norms(features)
+            derivatives = self.derivatives(features @ model.reshape(self._shape), members)
+            columns = derivatives if derivatives.ndim == 2 else derivatives[:, None]
+            row[:] = clipped_sum(features, columns, clips[members], self._squares[subset])
         return result
 
     def with_flipped_labels(self) -> Self:
-        flipped = copy(self)
-        flipped.labels = -self.labels
-        return flipped
+        return self._with_labels(-self.labels)
 
 
 class RegularizedObjective(LinearModelObjective):
     """A linear model with the penalty λ r(x) in every f_k; r is ‖x‖²/2 unless overridden."""
 
     def __init__(self, data: Data, weight: float) -> None:
-        features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
-        super().__init__(features, labels, sizes, data.train.get("scales"))
-        self.held_out, self._encoding, self._weight = data.held_out, data.encoding, weight
+        super().__init__(data)
+        self._weight = weight
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
         result = super().gradients(model, subsets)
@@ -144,3 +147,30 @@ def _group_sums(rows: Floats, counts: Indices) -> Floats:
         unfinished = np.flatnonzero(counts > i)
         result[unfinished] += rows[firsts[unfinished] + i]
     return result
+
+
+def float_features(features: NDArray[np.generic], bias: bool = False) -> "Floats | _ByteFeatures":
+    """View an (m, P) matrix as float64, with uint8 divided by 255; `bias` adds a column of 1s."""
+    if features.dtype == np.uint8:
+        return _ByteFeatures(features, bias)
+    if bias:
+        return np.hstack([features.astype(np.float64), np.ones((len(features), 1))])
+    return np.ascontiguousarray(features, np.float64)
+
+
+class _ByteFeatures:
+    """A uint8 matrix, such as pixels, whose rows are converted to float64 only when accessed."""
+
+    def __init__(self, features: NDArray[Any], bias: bool) -> None:
+        self._features = features
+        self.shape = (len(features), features.shape[1] + bias)
+
+    def __getitem__(self, rows: Any) -> Floats:
+        chosen = self._features[rows]
+        result = np.ones((len(chosen), self.shape[1]))
+        np.divide(chosen, 255, out=result[:, : chosen.shape[1]])
+        return result
+
+    def __matmul__(self, other: Floats) -> Floats:
+        starts = range(0, len(self._features), _ROWS)
+        return np.concatenate([self[start : start + _ROWS] @ other for start in starts])

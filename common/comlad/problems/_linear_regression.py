@@ -32,7 +32,7 @@ class LinearRegression:
             data.
     """
 
-    # This problem generates its data.
+    # This problem generates its data, so point users with a table to ridge regression.
     RENAMED: ClassVar[dict[str, str]] = dict.fromkeys(
         ("data", "label"), 'a key of kind = "ridge-regression"'
     )
@@ -60,10 +60,10 @@ class LinearRegression:
 
     def objective(self, data: Data) -> "LinearRegressionObjective":
         features, targets = required_arrays(data.train, "features", "targets")
-        check_shapes(features.shape, targets)
+        check_shapes(features.shape, targets.shape)
         rows, values = features.astype(np.float64), targets.astype(np.float64)
         if (sizes := data.train.get("sizes")) is None:
-            return LinearRegressionObjective(rows, values)
+            return LinearRegressionObjective(rows, values, np.ones(len(rows), np.intp))
         rows, values = _with_missing_rows(rows, sizes), _with_missing_rows(values, sizes)
         return LinearRegressionObjective(rows, values, sizes.astype(np.intp))
 
@@ -71,13 +71,12 @@ class LinearRegression:
 class LinearRegressionObjective(Objective):
     """f_k(x) = (<x, features_k> − targets_k)² / 2, with one row per subset.
 
-    `sizes` is 0 for the subsets that this process lacks, whose rows are 0; None means it has all.
+    `sizes` is 0 for the subsets that this process lacks, whose rows are 0.
     """
 
-    def __init__(self, features: Floats, targets: Floats, sizes: Indices | None = None) -> None:
+    def __init__(self, features: Floats, targets: Floats, sizes: Indices) -> None:
         self.features = np.ascontiguousarray(features)
-        self.targets = targets
-        self.sizes = np.ones(len(targets), np.intp) if sizes is None else sizes
+        self.targets, self.sizes, self.scales = targets, sizes, np.ones(len(targets))
 
     @property
     def dimension(self) -> int:
@@ -96,10 +95,6 @@ class LinearRegressionObjective(Objective):
             (product,) = row_products(row[None], model)
             np.multiply(row.take(coordinates), product - self.targets[subset], out=gradient)
         return result
-
-    @property
-    def scales(self) -> Floats:
-        return np.ones(len(self.targets))
 
     def sampled_gradients(
         self, model: Floats, subsets: Indices, samples: Sequence[Indices]

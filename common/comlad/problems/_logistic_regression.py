@@ -13,16 +13,13 @@ from comlad.datasets import (
     Data,
     SampleData,
     Samples,
-    are_many_numbers,
     data_error,
     listed,
+    look_like_regression,
 )
-from comlad.problems._features import float_features
-from comlad.problems._linear_models import RegularizedObjective
+from comlad.problems._linear_models import RegularizedObjective, float_features
 from comlad.problems._protocol import Floats, Indices
 from comlad.problems._subsets import array_error, class_weights
-
-Regularizer = Literal["l2", "non-convex"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +51,7 @@ class LogisticRegression(SampleData):
     RENAMED: ClassVar[dict[str, str]] = {"path": "data"}
 
     data: str = "breast-cancer"
-    regularizer: Regularizer = "l2"
+    regularizer: Literal["l2", "non-convex"] = "l2"
     regularization: float = 5.6e-4
     unit_rows: bool = False
     bias: bool = True
@@ -84,7 +81,7 @@ class LogisticRegression(SampleData):
         fix = 'use kind = "softmax-regression" for more classes'
         if len(classes) == 1:
             fix = "list both with classes = [...]"
-        elif are_many_numbers(classes):
+        elif look_like_regression(classes):
             fix = REGRESSION_HINT
         problem = f"logistic regression requires two classes, but found {len(classes)}"
         raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
@@ -97,13 +94,12 @@ class LogisticRegression(SampleData):
     def preprocessed(self, arrays: Arrays) -> Arrays:
         """Map the labels to −1 and 1, and apply `unit_rows` and `bias`."""
         features = arrays["features"].reshape(len(arrays["features"]), -1)
-        if self.unit_rows or self.bias:
-            features = float_features(features)[:]
         if self.unit_rows:
+            features = float_features(features)[:]
             norms = np.sqrt((features**2).sum(axis=1, keepdims=True))
             features = features / np.where(norms > 0, norms, 1)
         if self.bias:
-            features = np.hstack([features, np.ones((len(features), 1))])
+            features = float_features(features, bias=True)[:]
         return {**arrays, "features": features, "labels": 2 * arrays["labels"].astype(np.int64) - 1}
 
     def objective(self, data: Data) -> "LogisticObjective":

@@ -7,7 +7,7 @@ configurations, vocabularies and safetensors are downloaded.
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import file_digest, sha256
@@ -17,9 +17,9 @@ from typing import Any
 
 from comlad.config import is_reference, require, unreadable
 from comlad.errors import ConfigError
-from comlad.problems._neural_network import setting_error
+from comlad.problems._neural_network import blaming, setting_error
 
-TOKENIZER_FILES = (
+_TOKENIZER_FILES = (
     "added_tokens.json",
     "chat_template.jinja",
     "config.json",
@@ -31,13 +31,9 @@ TOKENIZER_FILES = (
     "*.model",  # SentencePiece
 )
 _INDEX = "model.safetensors.index.json"
-MODEL_FILES = (
-    *TOKENIZER_FILES,
-    "generation_config.json",
-    "model*.safetensors",
-    "preprocessor_config.json",
-    _INDEX,
-)
+_MODEL_FILES = ("generation_config.json", "model*.safetensors", "preprocessor_config.json", _INDEX)
+# The file patterns for each key of [problem] that names a directory.
+FILES = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_FILES}
 
 # Keys of config.json that refer to kernels on the Hub, which are code, or to other weight files.
 _EXTERNAL_REFERENCE = re.compile(
@@ -61,16 +57,14 @@ def find_directory(name: str, code: Sequence[Path]) -> str:
     for directory in code:
         if last not in ("", "..") and isdir(directory / last):
             return str((directory / last).absolute())
-    message = (
-        f"the model directory {last!r} was not found; pass --code DIR with a copy of it in DIR"
-    )
+    message = f"the model directory {last!r} was not found; copy it into DIR and pass --code DIR"
     raise ConfigError(message, key="--code", code="missing")
 
 
-def local_directory(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
-    """The local directory of a model. Hub models are downloaded to one named after their commit."""
+def local_directory(key: str, name: str, revision: str | None) -> Path:
+    """The local directory of a model or tokenizer; for the Hub, it is named after the commit."""
     if not is_directory(name):
-        return _downloaded(key, name, revision, patterns)
+        return _downloaded(key, name, revision if key == "model" else None)
     require(isdir(name), key, name, "must be an existing directory", code="unreadable")
     return Path(name)
 
@@ -82,9 +76,7 @@ def check_model_files(name: str, directory: Path) -> None:
         problem = "is an adapter, not a complete model; to continue a run, use start_from"
         raise setting_error("model", name, problem)
     if not weights:
-        problem = (
-            "has no model.safetensors; other formats are refused because they can contain code"
-        )
+        problem = "has no model.safetensors; other formats can contain code and are refused"
         raise setting_error("model", name, problem, "missing")
     try:
         config = json.dumps(json.loads((directory / "config.json").read_bytes()))
@@ -100,11 +92,11 @@ def check_model_files(name: str, directory: Path) -> None:
         raise setting_error("model", name, problem)
 
 
-def files_digest(sources: Iterable[tuple[Path, Sequence[str]]]) -> str:
-    """The SHA-256 of the names and contents of the files that match each directory's patterns."""
+def files_digest(directories: Mapping[str, Path]) -> str:
+    """The SHA-256 of the names and contents of the model's and the tokenizer's files."""
     digest = sha256()
-    for directory, patterns in sources:
-        for path in sorted({path for pattern in patterns for path in directory.glob(pattern)}):
+    for key, directory in directories.items():
+        for path in sorted({path for pattern in FILES[key] for path in directory.glob(pattern)}):
             try:
                 status = path.stat()
                 digest.update(path.name.encode())
@@ -121,21 +113,19 @@ def _contents_digest(path: Path, *_version: int) -> bytes:
 
 
 @lru_cache(16)
-def _downloaded(key: str, name: str, revision: str | None, patterns: tuple[str, ...]) -> Path:
+def _downloaded(key: str, name: str, revision: str | None) -> Path:
     from huggingface_hub import snapshot_download, utils
 
-    files = {"revision": revision, "allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
+    files = {"revision": revision, "allow_patterns": list(FILES[key]), "ignore_patterns": ["*/*"]}
     download: Callable[..., Any] = partial(snapshot_download, name, **files)
     had_bars = not utils.are_progress_bars_disabled()
     with suppress(OSError, ValueError):  # show progress only on a terminal, for real downloads
         if not sys.stderr.isatty() or download(local_files_only=True):
             utils.disable_progress_bars()
+    problem = "is not a directory, and downloading it from Hugging Face failed"
     try:
-        return Path(download())
-    except Exception as error:  # from the Hub, its HTTP client or the disk
-        reason = str(error).strip().partition("\n")[0]
-        problem = f"is not a directory, and downloading it from Hugging Face failed ({reason})"
-        raise setting_error(key, name, problem, "unreadable") from error
+        with blaming(key, name, problem, "unreadable"):
+            return Path(download())
     finally:
         if had_bars:
             utils.enable_progress_bars()

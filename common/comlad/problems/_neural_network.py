@@ -42,8 +42,9 @@ class NeuralNetwork(SampleData):
         SampleData.__post_init__(self)
         size, metric = self.micro_batch, self.metric
         require(size is None or size >= 1, "micro_batch", size, "must be at least 1")
-        valid = metric is None or is_reference(metric)
-        require(valid, "metric", metric, "must be FILE.py:FUNCTION")
+        require(
+            metric is None or is_reference(metric), "metric", metric, "must be FILE.py:FUNCTION"
+        )
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
         return {
@@ -55,13 +56,10 @@ class NeuralNetwork(SampleData):
         """Evaluate `metric` on a batch; a single number is named after the function."""
         if (metric := self.metric) is None:
             return {}
-        try:
+        with blaming("metric", metric, "failed, or returned neither a number nor named numbers"):
             result = loaded_function(metric)(outputs, labels)
             named = result if isinstance(result, Mapping) else {metric.rpartition(":")[2]: result}
             numbers = {str(name): float(value) for name, value in named.items()}
-        except Exception as error:
-            problem = f"failed, or did not return a number or a dictionary of numbers ({error})"
-            raise setting_error("metric", metric, problem, "failed") from error
         if taken := _METRICS & numbers.keys():
             problem = f"uses the name of the built-in metric {min(taken)}; rename it"
             raise setting_error("metric", metric, problem, "conflict")
@@ -76,6 +74,16 @@ def setting_error(
 
 
 @contextmanager
+def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -> Iterator[None]:
+    """Turn any exception into a `setting_error` that quotes the first line of its message."""
+    try:
+        yield
+    except Exception as error:
+        reason = next(iter(str(error).strip().splitlines()), type(error).__name__)
+        raise setting_error(key, value, f"{problem} ({reason})", code) from error
+
+
+@contextmanager
 def importing_extra(extra: str) -> Iterator[None]:
     """Turn a missing optional package into a ConfigError that names the extra to install."""
     try:
@@ -83,8 +91,7 @@ def importing_extra(extra: str) -> Iterator[None]:
     except ModuleNotFoundError as error:
         if error.name not in EXTRA_MODULES:
             raise
+        hint = f"requires {error.name}; run pip install 'comlad[models]'"
         if error.name == "torch":
             hint = NEEDS_PYTORCH.replace("[torch]", f"[{extra}]")
-        else:
-            hint = f"needs {error.name}, which is not installed: pip install 'comlad[models]'"
         raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error

@@ -12,8 +12,7 @@ from typing import Any, ClassVar, Literal, Self
 from comlad.config import is_reference, read_fields, require, write_fields
 from comlad.errors import ConfigError
 from comlad.problems._model_files import (
-    MODEL_FILES,
-    TOKENIZER_FILES,
+    FILES,
     files_digest,
     find_directory,
     is_directory,
@@ -21,8 +20,6 @@ from comlad.problems._model_files import (
     with_absolute_path,
 )
 from comlad.problems._neural_network import NeuralNetwork, importing_extra, setting_error
-
-_FILES = {"model": MODEL_FILES, "tokenizer": TOKENIZER_FILES}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +99,7 @@ class Pretrained(NeuralNetwork):
         if not (files := problem.files()):
             return problem
         revision = files["model"].name if self._is_on_hub else None
-        return replace(problem, revision=revision, sha256=_digest(files))
+        return replace(problem, revision=revision, sha256=files_digest(files))
 
     def announced(self) -> Self:
         """The problem as the server sends it, with directory names instead of full paths."""
@@ -110,7 +107,7 @@ class Pretrained(NeuralNetwork):
 
     def on_device(self, code: Sequence[Path]) -> Self:
         """Map the announced directories to this device's copies, which must be under --code."""
-        # The digest proves that the server has the files, so a private model's gradients stay safe.
+        # Without a digest, a server could obtain gradients of a private model that it lacks.
         if self.sha256 is None and self._names:
             message = f"the server did not send the sha256 of the model {self.model!r}"
             raise ConfigError(message, key="sha256", code="missing")
@@ -119,13 +116,8 @@ class Pretrained(NeuralNetwork):
     def files(self) -> dict[str, Path]:
         """The local directories of `model` and `tokenizer`, verified against `sha256`."""
         with importing_extra("models"):
-            files = {
-                key: local_directory(
-                    key, name, self.revision if key == "model" else None, _FILES[key]
-                )
-                for key, name in self._names.items()
-            }
-        if self.sha256 not in (None, _digest(files)):
+            files = {key: local_directory(key, x, self.revision) for key, x in self._names.items()}
+        if self.sha256 not in (None, files_digest(files)):
             problem = f"does not match the files in {' and '.join(map(str, files.values()))}"
             fix = "all hosts must use the same model and tokenizer for the whole run"
             raise setting_error("sha256", self.sha256, f"{problem}; {fix}", "mismatch")
@@ -133,7 +125,7 @@ class Pretrained(NeuralNetwork):
 
     @property
     def _names(self) -> dict[str, str]:
-        names = {key: getattr(self, key, None) for key in _FILES}
+        names = {key: getattr(self, key, None) for key in FILES}
         return {key: x for key, x in names.items() if x is not None and not is_reference(x)}
 
     @property
@@ -143,7 +135,3 @@ class Pretrained(NeuralNetwork):
     def _renamed(self, rename: Callable[[str], str]) -> Self:
         names: dict[str, Any] = {key: rename(name) for key, name in self._names.items()}
         return replace(self, **names)
-
-
-def _digest(files: Mapping[str, Path]) -> str:
-    return files_digest((directory, _FILES[key]) for key, directory in files.items())

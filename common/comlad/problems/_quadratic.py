@@ -78,7 +78,7 @@ class QuadraticObjective(Objective):
             exponents = np.linspace(0, -1, problem.dimension)
             self._curvatures = np.power(problem.condition, exponents, out=exponents)
         trace = problem.dimension if self._curvatures is None else float(self._curvatures.sum())
-        self._least = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
+        self._minimum = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
         self._offsets: tuple[Floats, Floats] | None = None
 
     @property
@@ -112,7 +112,7 @@ class QuadraticObjective(Objective):
         return result
 
     def loss(self, model: Floats) -> float:
-        total, curvatures = self._least, self._curvatures
+        total, curvatures = self._minimum, self._curvatures
         # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
         for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
             distances = model[block] - self._mean[block]

@@ -20,10 +20,7 @@ def squared_norms(rows: Floats) -> Floats:
 
 
 def clipped_sum(
-    features: Floats,
-    derivatives: Floats,
-    clips: Floats,
-    squares: Floats | None = None,
+    features: Floats, derivatives: Floats, clips: Floats, squares: Floats | None = None
 ) -> Floats:
     """Clip the gradients z_j d_jᵀ of m samples and sum them; the result is flat, shape (P K,).
 

@@ -3,37 +3,36 @@
 A device receives its training arrays from the server, so nothing about them can be assumed.
 """
 
-from typing import Any
+from copy import copy
+from math import prod
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import require
-from comlad.datasets import Arrays
+from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, ErrorCode
 from comlad.problems._protocol import Floats, Objective
 
 
 class SampleObjective(Objective):
-    """f_k(x) = s_k Σ_{D_k} loss, for m samples that are sorted by subset.
+    """f_k(x) = s_k Σ_{D_k} loss, for m samples that are sorted by subset; see `Data`."""
 
-    Args:
-        shape: The shape of the feature matrix, (m, P).
-        labels: Shape (m,).
-        sizes: The number of samples per subset, shape (N,).
-        scales: s_k, shape (N,); None means N/m for all subsets.
-    """
+    features: Any
+    labels: NDArray[Any]
 
-    def __init__(
-        self, shape: tuple[int, ...], labels: NDArray[Any], sizes: NDArray[Any], scales: Any
-    ) -> None:
-        check_shapes(shape, labels)
+    def __init__(self, data: Data) -> None:
+        features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
+        check_shapes((*features.shape[:1], prod(features.shape[1:])), labels.shape[:1])
+        self.features, self.labels, self.held_out = features, labels, data.held_out
+        self._encoding = data.encoding
         are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
         # No size may exceed m: a sum of huge sizes could overflow to m.
         in_range = are_integers and sizes.min() >= 0 and sizes.max() <= len(labels)
         if not in_range or sizes.sum() != len(labels):
             raise array_error("sizes", f"must be non-negative integers that sum to {len(labels)}")
-        if scales is None:
+        if (scales := data.train.get("scales")) is None:
             scales = np.full(len(sizes), len(sizes) / sizes.sum())
         elif scales.dtype != np.float64 or scales.shape != sizes.shape or not _is_positive(scales):
             raise array_error("scales", f"must be {len(sizes)} positive float64 values")
@@ -42,6 +41,11 @@ class SampleObjective(Objective):
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
         # Multiplying by a scalar is faster, so remember if all scales are equal.
         self._scale = float(scales[0]) if (scales == scales[0]).all() else None
+
+    def _with_labels(self, labels: NDArray[Any]) -> Self:
+        relabelled = copy(self)
+        relabelled.labels = labels
+        return relabelled
 
 
 def array_error(name: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
@@ -55,10 +59,10 @@ def required_arrays(train: Arrays, *names: str) -> list[NDArray[Any]]:
     return [train[name] for name in names]
 
 
-def check_shapes(shape: tuple[int, ...], labels: NDArray[Any]) -> None:
-    """Raise ConfigError unless a feature matrix of this shape has one label per row."""
-    if len(shape) != 2 or labels.shape != shape[:1] or 0 in shape:
-        problem = f"has shape {shape} and its labels {labels.shape}; expected (m, Q) and (m,)"
+def check_shapes(shape: tuple[int, ...], labels: tuple[int, ...]) -> None:
+    """Raise ConfigError unless the shapes are those of a feature matrix with one label per row."""
+    if len(shape) != 2 or labels != shape[:1] or 0 in shape:
+        problem = f"has shape {shape}, and the labels have shape {labels}; expected (m, Q) and (m,)"
         raise array_error("features", problem, "mismatch")
 
 

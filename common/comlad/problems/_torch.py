@@ -5,7 +5,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from comlad.config import is_reference
+from comlad.config import is_reference, loaded_function
 from comlad.datasets import Data, SampleData
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
@@ -43,12 +43,12 @@ class Torch(NeuralNetwork):
     def is_regression(self) -> bool:
         return self.loss == "mse"
 
-    def takes_numbers(self) -> bool:
+    def accepts_real_labels(self) -> bool:
         return self.loss != "cross-entropy"
 
     def classes_of(self, source: str, labels: NDArray[Any]) -> tuple[str, ...] | None:
         """The classes; None for "mse", and for fractional labels with a custom loss."""
-        if self.takes_numbers() and labels.dtype.kind == "f" and (labels % 1).any():
+        if self.accepts_real_labels() and labels.dtype.kind == "f" and (labels % 1).any():
             return None
         return SampleData.classes_of(self, source, labels)
 
@@ -57,7 +57,7 @@ class Torch(NeuralNetwork):
             with importing_extra("torch"):
                 from comlad.problems._pytorch.network import has_embedding
 
-                return not has_embedding(self.model)
+                return not has_embedding(self.model, loaded_function(self.model))
         return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:

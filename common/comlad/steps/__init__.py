@@ -1,11 +1,10 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps."""
 
 from comlad.config import Registry
-from comlad.steps._adam import Adam
 from comlad.steps._base import blocks
-from comlad.steps._optimizers import Optimizer
+from comlad.steps._local_optimizers import Optimizer
 from comlad.steps._protocol import DependsOnRounds, Step, StepState
-from comlad.steps._sgd import Sgd
+from comlad.steps._server_optimizers import Adam, Sgd
 
 __all__ = ["STEPS", "Adam", "DependsOnRounds", "Optimizer", "Sgd", "Step", "StepState", "blocks"]
 

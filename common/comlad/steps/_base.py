@@ -13,7 +13,7 @@ _BLOCK = 2**15
 
 @dataclass(frozen=True, slots=True)
 class ScheduledStep:
-    """A step with a learning rate γ_t in round t = 0, 1, …; multiple schedules are multiplied.
+    """A step with a learning rate γ_t in round t = 0, 1, …; the schedules can be combined.
 
     Args:
         learning_rate: γ. The aggregate estimates the gradient of the mean loss, ∇F/N.

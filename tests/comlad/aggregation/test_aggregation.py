@@ -15,7 +15,7 @@ from comlad.aggregation import (
     Bucketing,
     CenteredClipping,
     Clipping,
-    ColumnRule,
+    ColumnReducer,
     Context,
     Krum,
     Mean,
@@ -199,8 +199,8 @@ def test_gives_a_coordinate_wise_aggregator_one_block_at_a_time() -> None:
         def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
             raise NotImplementedError
 
-        def column_rule(self, n: int, f: int) -> ColumnRule:
-            median = super().column_rule(n, f)
+        def column_reducer(self, n: int, f: int) -> ColumnReducer:
+            median = super().column_reducer(n, f)
 
             def rule(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[Any]:
                 widths.append(block.shape[1])

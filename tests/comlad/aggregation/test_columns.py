@@ -1,6 +1,7 @@
 import itertools
 import os
 import threading
+from typing import Any
 
 import numpy as np
 import pytest
@@ -8,7 +9,6 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.aggregation import (
-    CoordinatewiseAggregator,
     Mean,
     MeanAroundMedian,
     Median,
@@ -54,14 +54,14 @@ def test_reduces_a_part_of_every_sorted_column() -> None:
 
 @pytest.mark.parametrize("n", [5, 6, _FEW, 30])
 @pytest.mark.parametrize("rule", [TrimmedMean(1), Median(), MeanAroundMedian(), Phocas(), Mean()])
-def test_overwrites_a_block_only_if_told(rule: CoordinatewiseAggregator, n: int) -> None:
+def test_overwrites_a_block_only_if_told(rule: Any, n: int) -> None:
     block = fresh_rng(n).normal(0, 1, (n, WIDE))
-    before, column_rule = block.copy(), rule.column_rule(n, 1)
+    before, column_reducer = block.copy(), rule.column_reducer(n, 1)
 
-    result = column_rule(block)
+    result = column_reducer(block)
 
     assert (block == before).all()
-    assert (column_rule(block, True) == result).all()
+    assert (column_reducer(block, True) == result).all()
 
 
 @pytest.mark.parametrize("n", range(1, _FEW + 1))

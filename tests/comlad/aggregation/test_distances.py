@@ -6,8 +6,8 @@ from samples import fresh_rng
 from comlad.aggregation import Rows
 from comlad.aggregation._distances import (
     _products,
+    finite_gram,
     inner_products,
-    rows_in_range,
     squared_distances_to,
     squared_distances_to_mean,
 )
@@ -46,13 +46,13 @@ def test_inner_products_are_accurate_beside_a_huge_vector() -> None:
 def test_finds_rows_whose_squared_norm_overflows() -> None:
     vectors = np.array([[1.0, 2], [1e200, 0], [1e149, 0], [0, 1e151], [3, 4]])
 
-    assert rows_in_range(inner_products(vectors)).tolist() == [0, 2, 4]
+    assert finite_gram(vectors)[0].tolist() == [0, 2, 4]
 
 
 def test_keeps_huge_rows_that_are_equal() -> None:
-    gram = inner_products(1e200 * np.ones((3, 2)))
+    rows, gram = finite_gram(1e200 * np.ones((3, 2)))
 
-    assert rows_in_range(gram).tolist() == [0, 1, 2]
+    assert rows.tolist() == [0, 1, 2]
     assert not gram.any()
 
 
@@ -60,7 +60,7 @@ def test_refuses_vectors_half_of_which_overflow() -> None:
     vectors = fresh_rng().normal(0, 1, (4, 3)) * np.array([[1], [1e200], [1], [1e200]])
 
     with raises("not-finite"):
-        rows_in_range(inner_products(vectors))
+        finite_gram(vectors)
 
 
 @pytest.mark.parametrize(("n", "dimension"), [(1, 1), (16, 3), (17, 16_384), (50, 40_000)])

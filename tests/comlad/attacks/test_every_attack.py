@@ -17,9 +17,7 @@ from comlad.attacks import (
     Attack,
     HonestVectors,
     PoisonsData,
-    ScalesOwnVector,
     StatefulAttack,
-    UsesHonestVectors,
     View,
 )
 
@@ -69,8 +67,8 @@ class TestEveryAttack:
     def test_multiplies_the_own_vector_if_it_has_a_factor(self, table: dict[str, Any]) -> None:
         attack, view = attack_of(table), regression_view()
 
-        if isinstance(attack, ScalesOwnVector) and attack.own_factor is not None:
-            assert bytes_of(attack(view)) == bytes_of(attack.own_factor * view.honest)  # type: ignore[arg-type]
+        if (factor := getattr(attack, "own_factor", None)) is not None:
+            assert bytes_of(attack(view)) == bytes_of(factor * view.honest)  # type: ignore[arg-type]
 
     def test_is_deterministic(self, table: dict[str, Any]) -> None:
         attack, messages = attack_of(table), set()
@@ -122,7 +120,7 @@ class TestEveryAttack:
         if isinstance(attack, StatefulAttack):
             attack.next_state(counted)
 
-        omniscient = isinstance(attack, UsesHonestVectors) and attack.uses_honest_vectors
+        omniscient = getattr(attack, "uses_honest_vectors", False)
         assert bool(calls) == omniscient
 
 

@@ -7,8 +7,8 @@ from typing import get_args
 
 import numpy as np
 
-from comlad.datasets import SplitKind
 from comlad.datasets._sources import NAMED
+from comlad.datasets._splits import SplitKind
 from comlad.experiment import prepare, read_experiment
 
 PAGE = (Path(__file__).parents[3] / "docs" / "experiment.md").read_text("utf-8")

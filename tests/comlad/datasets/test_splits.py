@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets import SampleData, SplitKind
+from comlad.datasets import SampleData
+from comlad.datasets._splits import SplitKind
 from comlad.errors import ErrorCode
 
 

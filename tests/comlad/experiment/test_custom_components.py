@@ -113,7 +113,7 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
 @pytest.mark.parametrize(
     ("part", "body", "assignments", "fact"),
     [
-        ("aggregator mean", SPY.format(method="column_rule"), [], "__call__"),
+        ("aggregator mean", SPY.format(method="column_reducer"), [], "__call__"),
         ("attack sign-flip", "factor = -9.0", [], "factor = -9.0"),
         (
             "attack sign-flip",

@@ -32,7 +32,7 @@ def run(averaging: RobustAveraging, samples: Sequence[Any], replies: Sequence[An
     for client, (count, sent) in enumerate(zip(samples, replies, strict=True)):
         try:
             if sent is not None:
-                averaging.state_samples(client, count, "n")
+                averaging.record_sample_count(client, count, "n")
                 averaging.accept(client, {"loss": sent["weight"].item()}, MODEL.read(sent))
         except MessageError as error:
             averaging.reject(client, error)

@@ -3,7 +3,7 @@ import pytest
 from samples import fresh_rng
 
 from comlad.problems import Data, LogisticRegression, SoftmaxRegression
-from comlad.problems._features import float_features
+from comlad.problems._linear_models import float_features
 
 PIXELS = fresh_rng().integers(0, 256, (5000, 6), np.uint8)
 

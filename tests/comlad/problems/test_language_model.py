@@ -196,7 +196,7 @@ def test_only_a_large_model_keeps_bfloat16_by_default(
     if is_large:
         monkeypatch.setattr("comlad.problems._pytorch.huggingface._LARGE_BYTES", 1000)
 
-    assert prepared(lora=LORA).objective.has_short_floats == (is_large and stored == "bfloat16")
+    assert prepared(lora=LORA).objective.has_half_precision == (is_large and stored == "bfloat16")
 
 
 def test_trains_and_saves_all_parameters_in_bfloat16() -> None:

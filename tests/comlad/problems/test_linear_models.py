@@ -3,6 +3,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
+from comlad.datasets import Data
 from comlad.problems._least_squares import LeastSquaresObjective
 
 SIZES = np.array([3, 1, 5, 2])
@@ -13,7 +14,8 @@ def random_samples(columns: int) -> tuple[LeastSquaresObjective, NDArray[np.floa
     """Samples j = 0..10 with the loss (<x, z> − j)² / 2, and a model."""
     rng = fresh_rng(columns)
     features = rng.normal(0, 1, (11, columns))
-    return LeastSquaresObjective(features, np.arange(11), SIZES), rng.normal(0, 1, columns)
+    data = Data({"features": features, "labels": np.arange(11), "sizes": SIZES})
+    return LeastSquaresObjective(data), rng.normal(0, 1, columns)
 
 
 def gradient_one_by_one(
@@ -67,7 +69,8 @@ class TestSampledGradients:
 
 
 def test_gradient_of_an_empty_subset_is_zero() -> None:
-    objective = LeastSquaresObjective(np.ones((2, 3)), np.arange(2), np.array([2, 0]))
+    train = {"features": np.ones((2, 3)), "labels": np.arange(2), "sizes": np.array([2, 0])}
+    objective = LeastSquaresObjective(Data(train))
 
     gradients = objective.gradients(np.ones(3), np.array([1, 0]))
 

@@ -100,10 +100,8 @@ class SampleClipper:
             return self._loss(functional_call(module, parameters, sample[None]), target[None])
 
         trained = {name: p.detach() for name, p in module.named_parameters() if p.requires_grad}
-        # Clone the inputs, because a layer may modify them in place.
-        found = vmap(grad(loss), (None, 0, 0), randomness="different")(
-            trained, inputs.clone(), targets
-        )
+        per_sample = vmap(grad(loss), (None, 0, 0), randomness="different")
+        found = per_sample(trained, inputs.clone(), targets)  # a layer may modify its inputs
         return [_Gradients(found[name].reshape(len(inputs), -1)) for name in trained]
 
     def _by_layers(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
@@ -119,10 +117,8 @@ class SampleClipper:
             if type(layer) is nn.Linear:
                 weight, bias = _Gradients(after, before), after
             else:
-                weight, bias = (
-                    _Gradients(_kernel_gradients(layer, before, after)),
-                    after.sum((2, 3)),
-                )
+                weight = _Gradients(_kernel_gradients(layer, before, after))
+                bias = after.sum((2, 3))
             gradients += [weight] if layer.bias is None else [weight, _Gradients(bias)]
         return gradients
 
@@ -134,7 +130,7 @@ def _sum(gradients: list[_Gradients], clips: Any) -> Any:
     factors = (clips / norms).clamp(max=1).where(norms < _MAX_NORM, 0).float()[:, None]
 
     def finite(rows: Any) -> Any:
-        # Unconditional, or a server could make one sample overflow and detect the extra time.
+        # Always run this: otherwise a server could detect an overflow from the extra time.
         return rows.nan_to_num(0, 0, 0)
 
     sums = [
@@ -158,7 +154,7 @@ def _kernel_gradients(layer: Any, inputs: Any, derivatives: Any) -> Any:
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:
     """Return True for unmodified, known layers whose parameters are all trained and used once."""
-    if type(module) is not nn.Sequential or any(map(_is_changed, module.modules())):
+    if type(module) is not nn.Sequential or any(map(_is_modified, module.modules())):
         return False
     used = []
     for layer in module:
@@ -170,7 +166,7 @@ def _is_plain_sequence(module: Any, inputs: Any) -> bool:
     return [*map(id, used)] == [id(p) for p in module.parameters() if p.requires_grad]
 
 
-def _is_changed(layer: Any) -> bool:
+def _is_modified(layer: Any) -> bool:
     """Return True if the layer has hooks or a replaced `forward`."""
     return any(value for name, value in vars(layer).items() if name.endswith(("_hooks", "forward")))
 

@@ -14,9 +14,9 @@ import torch
 from comlad.config import is_reference, loaded_function, require
 from comlad.datasets import listed
 from comlad.problems._model_files import check_model_files
-from comlad.problems._neural_network import setting_error
+from comlad.problems._neural_network import blaming, setting_error
 from comlad.problems._pretrained import Lora, Pretrained
-from comlad.problems._pytorch.network import first_line, new_module
+from comlad.problems._pytorch.network import new_module
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
 # A model whose files are at least this large stays in bfloat16.
@@ -34,9 +34,7 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
     name, dtype = problem.model, problem.dtype and getattr(torch, problem.dtype)
     if is_reference(name):
         module = new_module(name, loaded_function(name))
-        for (
-            parameter
-        ) in module.parameters():  # buffers, such as rotary frequencies, keep their dtype
+        for parameter in module.parameters():  # buffers keep their dtype
             if dtype and parameter.is_floating_point() and parameter.element_size() > 1:
                 parameter.data = parameter.data.to(dtype)
         return module
@@ -49,16 +47,16 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
         module, report = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
-            dtype=dtype or _default_type(config.dtype, directory),
+            dtype=dtype or _default_dtype(config.dtype, directory),
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             **_LOCAL,
         )
-    random = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
-    random -= {*head_parameters(module)} if classes else set()
-    if random:
-        reason = f"lacks weights that {auto_class} requires: {listed(sorted(random))}"
+    uninitialized = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
+    uninitialized -= {*head_parameters(module)} if classes else set()
+    if uninitialized:
+        reason = f"lacks weights that {auto_class} requires: {listed(sorted(uninitialized))}"
         raise setting_error("model", name, reason, "missing")
     return module
 
@@ -145,7 +143,7 @@ def without_adapters(module: Any) -> Any:
     return merged.merge_and_unload()
 
 
-def savable_part(module: Any) -> Any:
+def savable_submodule(module: Any) -> Any:
     """The transformers or peft submodule that contains all trained parameters, or None."""
 
     def trained(part: Any) -> int:
@@ -155,13 +153,11 @@ def savable_part(module: Any) -> Any:
     return next((part for part in savable if trained(part) == trained(module)), None)
 
 
-def save_whole(module: Any, directory: Path) -> None:
+def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
+    is_quantized = getattr(module, "is_quantized", False)  # merging would round the adapter away
     with _quiet():
-        if getattr(module, "is_quantized", False):  # merging would round the adapter away
-            module.save_pretrained(directory)
-        else:
-            without_adapters(module).save_pretrained(directory)
+        (module if is_quantized else without_adapters(module)).save_pretrained(directory)
 
 
 def save_adapter(module: Any, problem: Pretrained, directory: Path) -> None:
@@ -172,7 +168,7 @@ def save_adapter(module: Any, problem: Pretrained, directory: Path) -> None:
     (directory / "README.md").unlink(missing_ok=True)  # a blank template that leaks a local path
 
 
-def _default_type(stored: Any, directory: Path) -> Any:
+def _default_dtype(stored: Any, directory: Path) -> Any:
     """Choose the dtype from the model's files, so that all hosts agree.
 
     Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
@@ -194,12 +190,8 @@ def _adaptable_layers(module: Any) -> list[str]:
 
 @contextmanager
 def _loading(key: str, value: object, loader: str) -> Iterator[None]:
-    try:
-        with _quiet():
-            yield
-    except Exception as error:
-        reason = f"cannot be loaded by {loader} ({first_line(error)})"
-        raise setting_error(key, value, reason, "unreadable") from error
+    with blaming(key, value, f"cannot be loaded by {loader}", "unreadable"), _quiet():
+        yield
 
 
 @contextmanager

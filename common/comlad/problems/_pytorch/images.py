@@ -20,7 +20,7 @@ from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.huggingface import (
     head_parameters,
     load_module,
-    save_whole,
+    save_full_model,
     with_lora,
     without_adapters,
 )
@@ -85,17 +85,15 @@ class ImageObjective(LabelObjective):
         steps: _Preprocessing = module.comlad_preprocessing
         names = list((self._encoding and self._encoding.classes) or ())
         if (timm_config := _timm_configuration(module)) is not None:
-            timm_config |= {
-                "input_size": (len(steps.mean), *(steps.size or ())),
-                "label_names": names,
-            }
+            input_size = (len(steps.mean), *(steps.size or ()))
+            timm_config |= {"input_size": input_size, "label_names": names}
             timm_config |= {"crop_pct": 1.0, "crop_mode": "squash", "num_classes": self._classes}
             for key in ("test_input_size", "test_crop_pct"):
                 timm_config.pop(key, None)
         if hasattr(module, "save_pretrained"):
             module.config.id2label = dict(enumerate(names))
             module.config.label2id = {name: code for code, name in enumerate(names)}
-            save_whole(module, directory)
+            save_full_model(module, directory)
             if timm_config is None:
                 (directory / _PROCESSOR).write_text(json.dumps(steps.to_json(), indent=2), "utf-8")
         elif timm_config is not None:
@@ -178,13 +176,13 @@ def _preprocessing(module: Any, name: str, image_size: int | None) -> _Preproces
         mean, std = mean + table["image_mean"], std * table["image_std"]
     native = _pair(getattr(config, "image_size", None))
     chosen = chosen or _pair(table.get("crop_size" if table.get("do_center_crop") else "size"))
-    can_move = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
+    can_interpolate = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
     return _Preprocessing(
         chosen or native,
         tuple(mean.tolist()),
         tuple(std.tolist()),
         "bicubic" if table.get("resample") == _RESAMPLE["bicubic"] else "bilinear",
-        can_move and chosen not in (None, native),
+        can_interpolate and chosen not in (None, native),
     )
 
 

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Mapping
-from copy import copy
 from functools import cached_property, partial
 from typing import Any, Self
 
@@ -10,9 +9,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from comlad.config import is_reference, loaded_function, require, unknown
+from comlad.config import is_reference, loaded_function, unknown
 from comlad.datasets import Data
-from comlad.problems._neural_network import NeuralNetwork, setting_error
+from comlad.errors import ConfigError
+from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
@@ -20,7 +20,6 @@ from comlad.problems._pytorch.network import (
     Forward,
     Replica,
     checksum,
-    first_line,
     has_embedding_layer,
     run_seeded,
 )
@@ -33,13 +32,13 @@ _MAX_CHANNELS = 4
 
 
 class LabelObjective(TorchObjective):
-    """Classification for integer labels, otherwise regression; `loss` is the key of `Torch`."""
+    """Classification for integer labels, otherwise regression; `loss` is [problem] loss."""
 
     _MIN_CHUNK = 4  # avoids chunks of a single sample, which some modules reject
 
     def __init__(self, data: Data, problem: NeuralNetwork, loss: str) -> None:
         super().__init__(data, problem)
-        labels, self._encoding = self.labels, data.encoding
+        labels = self.labels
         if labels.ndim != 1:
             raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
         if labels.dtype.kind in "iu":
@@ -61,11 +60,10 @@ class LabelObjective(TorchObjective):
             for start in range(0, len(members), clipper.chunk):
                 own = members[start : start + clipper.chunk]
                 batch = self._batch(self.features[own], self.labels[own], device)
-                total = partial(
-                    clipper.clipped_sum, replica.module, *batch, torch.tensor(clips[own])
-                )
+                limits = torch.tensor(clips[own])
+                total = partial(clipper.clipped_sum, replica.module, *batch, limits)
                 if self.draws_randomly:
-                    # Reseed each chunk, or a failing sample would shift the dropout of later ones.
+                    # Reseed each chunk, so that a failing sample does not affect later dropout.
                     seed = checksum(replica.parameters) + 1_000_003 * subset + start
                     total = partial(run_seeded, seed % 2**64, device, total, self._inner_threads)
                 result[row] += total().numpy()
@@ -74,14 +72,14 @@ class LabelObjective(TorchObjective):
         return result
 
     def with_flipped_labels(self) -> Self:
-        flipped = copy(self)
-        flipped.labels = (self._classes or 1) - 1 - self.labels
-        return flipped
+        return self._with_labels((self._classes or 1) - 1 - self.labels)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
-        loss, metrics, rows = self._test(model, self._as_rows if self._predicts() else None)
+        loss, metrics, rows = self._evaluate_held_out(
+            model, self._as_rows if self._predicts() else None
+        )
         if rows:
             metrics |= scores(np.concatenate(rows), self.held_out["labels"], self._encoding)
         return metrics | {"loss": loss}
@@ -109,30 +107,24 @@ class LabelObjective(TorchObjective):
 
         model = self._network.initial(0) if trials else np.empty(0)
         for description, members in trials.items():
-            try:
+            with blaming("model", self._problem.model, f"failed on {description}"):
                 list(self._map(partial(forward, members), 1, model, training=True))
-            except Exception as error:
-                reason = f"failed on {description} ({first_line(error)})"
-                raise setting_error("model", self._problem.model, reason, "failed") from error
 
     @cached_property
     def _clipper(self) -> SampleClipper:
         network, problem = self._network, self._problem
-        if self.has_short_floats:
+        if self.has_half_precision:
             reason = "must be float32 with [privacy]: 16-bit floats are too coarse for clipping"
             raise setting_error("model", problem.model, reason, "conflict")
-        is_cpu, hint = network.device.type == "cpu", "on a GPU, one sample can crash the process"
-        require(
-            is_cpu, "device", problem.device, 'must be "cpu" with [privacy]', hint, code="conflict"
-        )
+        if network.device.type != "cpu":
+            message = '[privacy] requires device = "cpu": on a GPU, a sample can crash the process'
+            raise ConfigError(message, key="device", code="conflict")
         example = self._batch(*self._zeros(), network.device)
         with network.replica(network.values(network.initial(0)), training=True) as replica:
             make = partial(SampleClipper, replica.module, self._loss, *example, problem.micro_batch)
-            try:
+            reason = "fails under torch.func.vmap, which [privacy] uses"
+            with blaming("model", problem.model, reason, "conflict"):
                 return run_seeded(0, network.device, make)
-            except Exception as error:
-                reason = f"fails under torch.func.vmap, which [privacy] uses ({first_line(error)})"
-                raise setting_error("model", problem.model, reason, "conflict") from error
 
     def _zeros(self) -> tuple[NDArray[Any], NDArray[Any]]:
         """The features and labels of two dummy samples."""
@@ -172,12 +164,10 @@ class LabelObjective(TorchObjective):
         if first.dtype.itemsize == 2 and (inputs.ndim > 2 or not has_embedding_layer(module)):
             inputs = inputs.to(first.dtype)
         outputs = module(inputs, **options)
-        if isinstance(outputs, Mapping) and hasattr(
-            outputs, "logits"
-        ):  # a transformers ModelOutput
-            outputs = outputs.logits
-        is_short = torch.is_tensor(outputs) and outputs.element_size() == 2
-        return outputs.float() if is_short else outputs
+        if isinstance(outputs, Mapping):  # possibly a transformers ModelOutput
+            outputs = getattr(outputs, "logits", outputs)
+        is_half = torch.is_tensor(outputs) and outputs.element_size() == 2
+        return outputs.float() if is_half else outputs
 
     def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
         return tuple(_inputs(features, "cpu").shape)
@@ -191,15 +181,11 @@ class LabelObjective(TorchObjective):
             found = f"shape {shape}" if shape else f"a {type(outputs).__name__}"
             reason = f"returned {found} for two samples; expected logits of shape (2, {classes})"
             raise setting_error("model", self._problem.model, reason, "mismatch")
-        try:
+        reason = f"failed on outputs of shape {shape} and labels {targets.tolist()}"
+        with blaming("loss", self._loss_name, reason):
             loss = self._loss(outputs, targets)
-            valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
-            if valid:
+            if valid := torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad:
                 loss.backward()  # fails for some labels that the loss accepts
-        except Exception as error:
-            reason = f"failed on outputs of shape {shape} and labels {targets.tolist()}"
-            reason += f" ({first_line(error)})"
-            raise setting_error("loss", self._loss_name, reason, "failed") from error
         if not valid:
             reason = f"returned {loss}; expected a scalar tensor that depends on the outputs"
             raise setting_error("loss", self._loss_name, reason, "wrong-type")

@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from comlad.config import loaded_function
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
@@ -67,7 +66,7 @@ class FlatModule:
         draws: Maps the training flag to whether the module uses random numbers, as dropout does.
         output_shape: The shape of the outputs for the example batch.
         activations: The total number of layer outputs for the example batch.
-        has_short_floats: True if any parameter has fewer than 32 bits.
+        has_half_precision: True if any parameter has fewer than 32 bits.
         traits: The result of `check`.
     """
 
@@ -82,8 +81,8 @@ class FlatModule:
         self.device = _device(problem.device)
         self.draws: dict[bool, bool] = {}
         self.activations = 0
-        module = run_seeded(0, self.device, partial(self._examined, check))
-        self.has_short_floats = any(x.dtype.itemsize < 4 for x in module.parameters())
+        module = run_seeded(0, self.device, partial(self._inspect, check))
+        self.has_half_precision = any(x.dtype.itemsize < 4 for x in module.parameters())
         for warning in _warnings(module):
             logger.warning("%s: %s", self._name, warning)
         parameters = _trainable(module)
@@ -97,7 +96,7 @@ class FlatModule:
 
     def initial(self, seed: int) -> NDArray[np.float32]:
         """The flat parameters of a new module that is initialized from this seed."""
-        parameters = _trainable(run_seeded(seed, self.device, self._initialized)[0])
+        parameters = _trainable(run_seeded(seed, self.device, self._initialize)[0])
         return np.concatenate([p.detach().float().numpy().ravel() for p in parameters])
 
     def values(self, model: Vector) -> Tensors:
@@ -135,13 +134,9 @@ class FlatModule:
         """The arrays of `state_dict()`, including frozen parameters and buffers."""
         with self.replica(self.values(model), training=False) as replica:
             state = replica.module.state_dict()
-        return {
-            name: np.asarray(_with_numpy_type(value.cpu()).numpy(), order="C")
-            for name, value in state.items()
-            if torch.is_tensor(value)
-        }
+        return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
 
-    def _initialized(self) -> tuple[Any, Forward]:
+    def _initialize(self) -> tuple[Any, Forward]:
         """Build a module on the CPU, and run its first forward pass."""
         module = new_module(self._name, self._build).cpu()
         types = {x.dtype for x in (*module.parameters(), *module.buffers())}
@@ -149,7 +144,12 @@ class FlatModule:
         if torch.float64 in types or any(x.dtype == torch.float16 for x in _trainable(module)):
             module.float()
         self._set_mode(module, True)
-        self._refuse_running_statistics(module)
+        for name, part in module.named_modules():
+            if part.training and getattr(part, "track_running_stats", False):
+                layer = f"{type(part).__name__} layer {name!r}"
+                fix = "use GroupNorm, or set track_running_stats=False"
+                reason = f"keeps running statistics in its {layer}, which devices do not share"
+                raise setting_error("model", self._name, f"{reason}; {fix}", "conflict")
         return module, self._trial(module)
 
     def _set_mode(self, module: Any, training: bool) -> None:
@@ -161,13 +161,13 @@ class FlatModule:
             if getattr(part, "track_running_stats", False):
                 part.eval()
 
-    def _examined(self, check: Callable[[Any, Forward], Any]) -> Any:
+    def _inspect(self, check: Callable[[Any, Forward], Any]) -> Any:
         """Build and test a module, record its properties, and return it in evaluation mode."""
 
         def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
             self.activations += outputs.numel() if torch.is_tensor(outputs) else 0
 
-        module, example = self._initialized()
+        module, example = self._initialize()
         buffers = _buffers(module)
         layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
         hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
@@ -191,14 +191,6 @@ class FlatModule:
         self.output_shape = tuple(getattr(example.outputs, "shape", ()))
         return module.to(self.device)
 
-    def _refuse_running_statistics(self, module: Any) -> None:
-        for name, part in module.named_modules():
-            if part.training and getattr(part, "track_running_stats", False):
-                layer = f"{type(part).__name__} layer {name!r}"
-                fix = "use GroupNorm, or set track_running_stats=False"
-                reason = f"keeps running statistics in its {layer}, which devices do not share"
-                raise setting_error("model", self._name, f"{reason}; {fix}", "conflict")
-
 
 def _warnings(module: Any) -> Iterator[str]:
     is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
@@ -209,13 +201,9 @@ def _warnings(module: Any) -> Iterator[str]:
         yield "BatchNorm statistics are untrained and frozen; use a pretrained model or GroupNorm"
 
 
-def has_embedding(model: str) -> bool:
-    """Return True if the module of FILE.py:FUNCTION takes indices, which must not be scaled."""
-    return _has_embedding(model, loaded_function(model))
-
-
 @lru_cache(16)
-def _has_embedding(name: str, build: Callable[[], Any]) -> bool:
+def has_embedding(name: str, build: Callable[[], Any]) -> bool:
+    """Return True if the module that `build` returns takes indices, which must not be scaled."""
     return has_embedding_layer(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)))
 
 
@@ -271,8 +259,9 @@ def _aligned(shape: tuple[int, ...]) -> Any:
     return torch.from_numpy(memory[start : start + length].reshape(shape))
 
 
-def _with_numpy_type(value: Any) -> Any:
-    return value.float() if value.is_floating_point() and value.element_size() < 4 else value
+def _to_numpy(value: Any) -> NDArray[Any]:
+    is_half = value.is_floating_point() and value.element_size() < 4  # numpy has no bfloat16
+    return np.asarray((value.float() if is_half else value).cpu().numpy(), order="C")
 
 
 def checksum(parameters: Tensors) -> int:
@@ -291,7 +280,3 @@ def _set_values(parameters: Tensors, values: Tensors) -> None:
 
 def _buffers(module: Any) -> dict[str, Any]:
     return {name: buffer.clone() for name, buffer in module.named_buffers()}
-
-
-def first_line(error: Exception) -> str:
-    return next(iter(str(error).strip().splitlines()), type(error).__name__)

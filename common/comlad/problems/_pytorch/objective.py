@@ -21,19 +21,12 @@ from numpy.typing import NDArray
 
 from comlad.config import is_reference, loaded_function
 from comlad.datasets import Arrays, Data
-from comlad.problems._neural_network import NeuralNetwork, setting_error
+from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.huggingface import savable_part, save_whole
-from comlad.problems._pytorch.network import (
-    FlatModule,
-    Forward,
-    Replica,
-    checksum,
-    first_line,
-    run_seeded,
-)
-from comlad.problems._subsets import SampleObjective, required_arrays
+from comlad.problems._pytorch.huggingface import savable_submodule, save_full_model
+from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
+from comlad.problems._subsets import SampleObjective
 from comlad.process.cores import available_cores
 from comlad.process.threads import lasting_pool, use_torch_threads
 
@@ -62,23 +55,17 @@ class TorchObjective(SampleObjective):
     _MIN_CHUNK = 1
 
     def __init__(self, data: Data, problem: NeuralNetwork) -> None:
-        features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
-        shape = (*features.shape[:1], math.prod(features.shape[1:]))
-        super().__init__(shape, np.empty(labels.shape[:1], bool), sizes, data.train.get("scales"))
-        self.features, self.labels = features, labels
-        self.held_out, self._problem = data.held_out, problem
+        super().__init__(data)
+        self._problem = problem
         self._classes: int | None = None
 
-    def _start(self, features: NDArray[Any], labels: NDArray[Any], longer: float = 1) -> None:
-        """Build the network and test it on two samples; real samples are `longer` times as long."""
+    def _start(self, features: NDArray[Any], labels: NDArray[Any], ratio: float = 1) -> None:
+        """Build the network and test it on two samples; real samples are `ratio` times as long."""
         problem, name, shape = self._problem, self._problem.model, self._batch_shape(features)
 
         def trial(module: Any) -> Forward:
-            try:
+            with blaming("model", name, f"failed on a batch of shape {shape}"):
                 return self._forward(module, features, labels, "cpu")
-            except Exception as error:
-                reason = f"failed on a batch of shape {shape} ({first_line(error)})"
-                raise setting_error("model", name, reason, "failed") from error
 
         key = problem, is_reference(name) and loaded_function(name), shape, self._classes
         if not isinstance(problem, Pretrained):
@@ -86,15 +73,17 @@ class TorchObjective(SampleObjective):
         else:
             network = _networks.get(key) or FlatModule(problem, self._build, trial, self._check)
             _networks[key] = network
-        self._network, self._activations = network, max(network.activations / 2 * longer, 1)
+        self._network, self._activations = network, max(network.activations / 2 * ratio, 1)
         fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
         self._chunk = problem.micro_batch or max(fitting, self._MIN_CHUNK)
-        self.draws_randomly, self.has_short_floats = network.draws[True], network.has_short_floats
+        self.draws_randomly, self.has_half_precision = (
+            network.draws[True],
+            network.has_half_precision,
+        )
         cores = available_cores() if network.device.type == "cpu" else 1
         self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
-        self._pool = lasting_pool(
-            self.threads, "torch", partial(use_torch_threads, self._inner_threads)
-        )
+        limit_threads = partial(use_torch_threads, self._inner_threads)
+        self._pool = lasting_pool(self.threads, "torch", limit_threads)
 
     @abstractmethod
     def _build(self) -> Any:
@@ -149,8 +138,8 @@ class TorchObjective(SampleObjective):
 
     def export(self, model: Vector, directory: Path) -> bool:
         with self._network.replica(self._network.values(model), training=False) as replica:
-            if (part := savable_part(replica.module)) is not None:
-                save_whole(part, directory)
+            if (part := savable_submodule(replica.module)) is not None:
+                save_full_model(part, directory)
         return part is not None
 
     @cached_property
@@ -175,7 +164,7 @@ class TorchObjective(SampleObjective):
                 before = part if chunk.start else part.new_zeros(())
                 torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
 
-    def _test(
+    def _evaluate_held_out(
         self, model: Vector, keep: Callable[[Forward], T] | None = None
     ) -> tuple[float, dict[str, float], list[T]]:
         """Return the training loss, the held-out metrics, and `keep` of each held-out batch."""
@@ -252,10 +241,9 @@ class TorchObjective(SampleObjective):
         # Indices are relative to the subset, because a device may lack the preceding subsets.
         if subset is not None:
             members = np.append(subset, members - self._starts[subset])
-        seed = SeedSequence([checksum(replica.parameters), *members.tolist()])
-        return run_seeded(
-            int(seed.generate_state(1, np.uint64)[0]), device, forward, self._inner_threads
-        )
+        entropy = [checksum(replica.parameters), *members.tolist()]
+        (seed,) = SeedSequence(entropy).generate_state(1, np.uint64)
+        return run_seeded(int(seed), device, forward, self._inner_threads)
 
     def _chunks(self, count: int) -> list[slice]:
         """Slices of nearly equal length, which bound the activation memory."""

@@ -2,7 +2,6 @@
 
 import inspect
 from collections.abc import Mapping
-from copy import copy
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -53,10 +52,8 @@ class TokenObjective(TorchObjective):
     def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
         super().__init__(data, problem)
         ids, labels, self._length = self.features, self.labels, length
-        if not (
-            ids.dtype == labels.dtype == np.int64 and ids.ndim == 2 and ids.shape == labels.shape
-        ):
-            raise array_error("labels", "and the token ids must both be int64 of shape (m, length)")
+        if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
+            raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
         example = np.tile(np.arange(min(_EXAMPLE_LENGTH, length)) % 2, (2, 1))
         self._start(example, example, length / example.shape[1])
         self._traits: _Traits = self._network.traits
@@ -65,14 +62,13 @@ class TokenObjective(TorchObjective):
             self._check_tokens(part["features"], part["labels"])
 
     def with_flipped_labels(self) -> Self:
-        flipped, labels = copy(self), self.labels
-        flipped.labels = np.where(labels == IGNORED, IGNORED, self._vocabulary - 1 - labels)
-        return flipped
+        flipped = self._vocabulary - 1 - self.labels
+        return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
-        loss, means, _ = self._test(model)
+        loss, means, _ = self._evaluate_held_out(model)
         with np.errstate(over="ignore"):
             return {"perplexity": float(np.exp(means["loss"])), **means, "loss": loss}
 
@@ -91,9 +87,9 @@ class TokenObjective(TorchObjective):
     def _build(self) -> Any:
         problem = self._problem
         module = load_module(problem, "AutoModelForCausalLM")
-        most = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
-        requirement = f"must be at most the model's context length ({most})"
-        require(not 0 < most < self._length, "length", self._length, requirement)
+        limit = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
+        requirement = f"must be at most the model's context length ({limit})"
+        require(not 0 < limit < self._length, "length", self._length, requirement)
         if getattr(module, "loss_type", "") is None:  # transformers' fallback, minus its warning
             module.loss_type = "ForCausalLM"
         return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")

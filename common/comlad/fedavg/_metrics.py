@@ -16,24 +16,23 @@ def common_metrics(
 ) -> dict[int, Metrics]:
     """Keep the metrics that all honest clients report; return the complete reports by index.
 
-    A metric is kept if the clients that report it with finite values and the same length have more
-    than half of the weight, and all but at most f of it.
+    Only finite values of the same length count as reports of a metric. The clients that report it
+    must have more than half of the total weight W, and at least W − f.
     """
-    forms, total = [_forms(report) for report in reports], int(weights.sum())
+    signatures, total = [_signatures(report) for report in reports], int(weights.sum())
     votes = Counter[tuple[str, int | None]]()
-    for each, weight in zip(forms, weights.tolist(), strict=True):
+    for each, weight in zip(signatures, weights.tolist(), strict=True):
         votes.update(dict.fromkeys(each, weight))
-    common = sorted(
-        form for form, count in votes.items() if count >= max(total - f, total // 2 + 1)
-    )
+    required = max(total - f, total // 2 + 1)
+    common = sorted(metric for metric, count in votes.items() if count >= required)
     return {
         index: {name: reports[index][name] for name, _ in common}
-        for index, each in enumerate(forms)
+        for index, each in enumerate(signatures)
         if each.issuperset(common)
     }
 
 
-def _forms(report: Metrics) -> set[tuple[str, int | None]]:
+def _signatures(report: Metrics) -> set[tuple[str, int | None]]:
     """The name and length of each finite metric; a scalar has length None."""
     return {
         (name, len(value) if isinstance(value, list) else None)

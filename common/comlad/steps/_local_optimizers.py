@@ -36,7 +36,7 @@ class Optimizer(ABC):
         rate = self.learning_rate
         require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
         require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
-        require(0 <= self.clip < inf, "clip", self.clip, "must be a positive norm, or 0 for none")
+        require(0 <= self.clip < inf, "clip", self.clip, "must be finite and at least 0")
         check_weight_decay(self.weight_decay)
 
     @classmethod
