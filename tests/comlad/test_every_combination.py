@@ -1,6 +1,7 @@
-"""Every rule against every attack stays among finite numbers."""
+"""The loss stays finite for every pair of an aggregator and an attack."""
 
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -30,13 +31,16 @@ def digits() -> Prepared:
     return prepare(read_experiment(next(STUDY.variants()).tables))
 
 
-@pytest.mark.parametrize("turn", [0, pytest.param(1, marks=pytest.mark.long)])
+# Each share has a sixth of the combinations, and includes every aggregator and every attack.
+@pytest.mark.parametrize(
+    "share", [0, *(pytest.param(i, marks=pytest.mark.long) for i in range(1, 6))]
+)
 @pytest.mark.parametrize("rule", STUDY.axes["rule"])
-def test_stays_finite_against_every_attack(digits: Prepared, rule: str, turn: int) -> None:
-    compressors, first = [*STUDY.axes["compressor"]], [*STUDY.axes["rule"]].index(rule) + turn
-    for number, attack in enumerate(STUDY.axes["attack"], first):
-        # By turns whole and compressed: each rule, and each attack, meets both.
-        variant = VARIANTS[compressors[number % 2], rule, attack]
+def test_stays_finite_against_every_attack(digits: Prepared, rule: str, share: int) -> None:
+    cases = [*product(STUDY.axes["compressor"], STUDY.axes["attack"])]
+    first = ([*STUDY.axes["rule"]].index(rule) + share) % 6
+    for compressor, attack in cases[first::6]:
+        variant = VARIANTS[compressor, rule, attack]
         experiment = read_experiment(variant.tables)
         experiment = replace(experiment, evaluation=digits.experiment.evaluation)  # with defaults
 

@@ -214,7 +214,6 @@ class Session:
         """Create a round's record without its metrics. The record holds no model."""
         opened, state, outcome = closed
         cohort, sent = opened.cohort, opened.byte_count.totals()
-        self._latest = self._capture(state)
         participation = Participation(
             missing=frozenset(cohort.missing),
             rejected=dict(cohort.rejected),
@@ -225,6 +224,7 @@ class Session:
             excluded=frozenset(cohort.excluded),
             **{name: value for hook in self.hooks for name, value in hook.record().items()},
         )
+        self._latest = self._capture(state)
         measured = self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds
         return RoundRecord(
             round=state.round - 1,

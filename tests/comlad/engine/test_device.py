@@ -244,7 +244,7 @@ def test_reject_an_attack_whose_values_differ_from_its_bytes() -> None:
 
     group = custom_group(small(), attack, [0], has_secrets=False)
 
-    with pytest.raises(AttackError, match="view.compress"):
+    with pytest.raises(AttackError, match=r"view\.compress"):
         device_messages(group, first_plan(small()).assignment_for([0]), {})
 
 

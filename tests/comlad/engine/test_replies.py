@@ -20,8 +20,8 @@ from samples import (
     uncompressed,
 )
 
-from comlad.compression import Buffer, Payload
-from comlad.engine import Cohort, LastAccepted, Replies, RoundHook, plan_round
+from comlad.compression import COMPRESSORS, Buffer, Payload
+from comlad.engine import Cohort, LastAccepted, Replies, RoundHook, ServerState, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 
@@ -197,12 +197,14 @@ class TestBatches:
         replies = first_replies(small())
         compressor, bug = replies.compressors[0], ZeroDivisionError()
 
-        def read(values: bytes, *others: Any) -> Payload:
-            if not any(values):
-                raise bug
-            return compressor.read(values, *others)
+        class Buggy:
+            def read(self, values: bytes, *others: Any) -> Payload:
+                if not any(values):
+                    raise bug
+                return compressor.read(values, *others)
 
-        replies.compressors = [Mock(read=read)] * 5
+        buggy: Any = Buggy()
+        replies.compressors = [buggy] * 5
 
         assert replies.accept_all([part(0), part(1, 0), part(2)]) == {1: bug}
         assert first_values(replies) == {0: 1, 2: 1}
@@ -221,3 +223,19 @@ class TestBatches:
 
         assert statuses(errors) == [(0, Status.INVALID_ARGUMENT), (1, Status.ALREADY_EXISTS)]
         assert first_values(replies) == {1: 1}
+
+
+@pytest.mark.parametrize("kind", COMPRESSORS.builtin)
+def test_the_replies_of_a_diverged_run_are_rejected_as_not_finite(kind: str) -> None:
+    """The roster diagnoses divergence from this code."""
+    required = {"qsgd": {"levels": 4}}.get(kind, {})
+    keep = {"keep": 4} if hasattr(COMPRESSORS.lookup(kind), "kept_count") else {}
+    prepared = small(compressor={"kind": kind} | required | keep)
+    plan = plan_round(prepared.method, ServerState(1, np.full(6, 1e308)))
+    payloads = enumerate(payloads_for(prepared, plan))
+
+    errors = replies_to(prepared, plan).accept_all(
+        [(device, payload.value_bytes, payload.index_bytes) for device, payload in payloads]
+    )
+
+    assert [getattr(error, "code", None) for error in errors.values()] == ["not-finite"] * 5

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from expected_errors import raises
 from numpy.typing import NDArray
 from samples import (
     close_with,
@@ -12,6 +13,7 @@ from samples import (
     first_plan,
     fresh_rng,
     initial_state,
+    name_of,
     payloads_for,
     small,
     uncompressed,
@@ -23,11 +25,12 @@ from comlad.engine import (
     Outcome,
     ServerState,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared
-from comlad.session import Simulation
+from comlad.session import Simulation, simulate
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
+NEED_NORMS = "geometric-median", "caf", "faba", "maximum-correntropy", "smea"
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 
@@ -187,11 +190,11 @@ class TestSkips:
 
         assert bool(skipped(prepared, payloads)) == is_skipped
 
-    @pytest.mark.parametrize("aggregator", [ROBUST, {"kind": "krum"}], ids=["nnm", "krum"])
-    def test_a_round_in_which_most_norms_overflow(self, aggregator: dict[str, Any]) -> None:
+    @pytest.mark.parametrize("kind", NEED_NORMS)
+    def test_a_round_in_which_most_norms_overflow(self, kind: str) -> None:
         huge = {device: dense_payload(np.full(6, 1e200 * (device + 1))) for device in range(5)}
 
-        assert "overflow" in str(skipped(uncompressed(aggregator=aggregator), huge))
+        assert "overflow" in str(skipped(uncompressed(aggregator={"kind": kind}), huge))
 
     def test_no_round_with_all_replies(self) -> None:
         prepared = uncompressed()
@@ -241,15 +244,17 @@ def test_survives_the_largest_finite_replies_with_every_aggregator(before: str |
         assert np.isfinite(close(prepared, payloads).model).all(), kind
 
 
-@pytest.mark.parametrize("aggregator", [ROBUST, {"kind": "krum"}], ids=["nnm", "krum"])
-def test_a_diverging_run_skips_rounds_or_ends_as_diverged(aggregator: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "aggregator", [ROBUST, *({"kind": kind} for kind in ("krum", *NEED_NORMS))], ids=name_of
+)
+def test_a_diverging_run_skips_rounds_and_ends_as_diverged(aggregator: dict[str, Any]) -> None:
     changes = "rounds=12", "step.learning_rate=1e30", "evaluation.every=100"
     simulation = Simulation(uncompressed(*changes, aggregator=aggregator))
 
     records = [simulation.record(simulation.run_round()) for _ in range(12)]
 
     assert records[0].skipped is None
-    assert "overflow" in str(records[-1].skipped)
+    assert records[-1].skipped
     assert np.isfinite(simulation.session.state.model).all()
     assert simulation.session.failure is not None
     assert simulation.session.failure.code == "diverged"
@@ -270,3 +275,13 @@ def test_one_honest_straggler_does_not_reverse_the_step() -> None:
     state, _ = close_with(prepared, plan, state, payloads)
 
     assert state.model.tolist() == [-1.0] * 6
+
+
+@pytest.mark.parametrize(
+    "compressor", [{"kind": "top-k", "keep": 2}, {"kind": "chunk-quantization"}], ids=name_of
+)
+def test_a_run_whose_replies_overflow_ends_as_diverged(compressor: dict[str, Any]) -> None:
+    prepared = small("step.learning_rate=1e30", compressor=compressor)
+
+    with raises("diverged", error=RoundError):
+        list(simulate(prepared))

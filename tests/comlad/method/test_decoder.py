@@ -115,7 +115,7 @@ class TestDecodableCodes:
 
 
 @pytest.mark.parametrize("steps", [1, 3])
-@pytest.mark.parametrize("attack", ["sign-flip", "alie"])
+@pytest.mark.parametrize("attack", ["sign-flip", "ipm"])
 @pytest.mark.parametrize(("kind", "load"), [("draco-cyclic", 5), ("draco-repetition", 9)])
 def test_decodes_the_mean_of_the_minibatch_gradients_under_attack(
     kind: str, load: int, attack: str, steps: int

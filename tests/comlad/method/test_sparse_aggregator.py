@@ -83,7 +83,7 @@ class Doubled(Plain):
 
 
 def test_runs_the_server_half_of_a_subclass_of_plain() -> None:
-    prepared, payloads = sparse_run("mean"), sparse_payloads()
+    prepared, payloads = sparse_run("mean", 5), sparse_payloads(5)
     doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))
     plan, before = first_plan(prepared), initial_state(prepared)
 
@@ -121,7 +121,7 @@ class MeanAroundPrevious:
 
 
 def test_passes_the_same_block_of_the_previous_aggregate() -> None:
-    prepared, payloads = sparse_run(), sparse_payloads()
+    prepared, payloads = sparse_run(count=5), sparse_payloads(5)
     rule = Aggregation(MeanAroundPrevious())
     prepared = replace(prepared, experiment=replace(prepared.experiment, aggregator=rule))
     before = replace(initial_state(prepared), aggregate=np.arange(float(Q)))

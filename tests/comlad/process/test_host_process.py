@@ -3,12 +3,9 @@
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-
-needs_torch = pytest.mark.skipif(find_spec("torch") is None, reason="requires PyTorch")
 
 PRELUDE = """
 import gc, logging, os, random, resource, signal, sys
@@ -80,7 +77,8 @@ assert_same_after_fork(lambda: study() is not None)
     check(script, tmp_path)
 
 
-@needs_torch
+@pytest.mark.long
+@pytest.mark.torch
 def test_pytorch_runs_work_in_a_forked_child_and_keep_its_settings(tmp_path: Path) -> None:
     script = """
 from concurrent.futures import ThreadPoolExecutor
@@ -99,6 +97,7 @@ assert torch_settings() == before, (torch_settings()[:2], before[:2])
     check(script, tmp_path)
 
 
+@pytest.mark.long
 def test_calls_change_no_settings(tmp_path: Path) -> None:
     script = """
 import matplotlib, rich.style, scipy.stats  # importing them has effects of its own
