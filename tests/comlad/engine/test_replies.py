@@ -1,8 +1,9 @@
 """The validation of replies, one at a time and in batches."""
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
-from unittest.mock import Mock
+from types import SimpleNamespace
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -30,6 +31,14 @@ def first_replies(prepared: Prepared) -> Replies:
     return replies_to(prepared, first_plan(prepared))
 
 
+def replies_read_by(read: Callable[..., Payload]) -> Replies:
+    """The replies to a method whose custom compressor has this `read`."""
+    prepared, compressor = small(), cast("Any", SimpleNamespace(read=read))
+    return Replies(
+        replace(prepared.method, compressor=compressor), first_plan(prepared), Cohort(0, 5)
+    )
+
+
 @pytest.mark.parametrize("participants", [None, (0, 2, 3, 4)])
 @pytest.mark.parametrize("arrived", [(4, 0, 3, 2), (4, 2)])
 def test_rows_are_in_the_order_of_ids(
@@ -46,9 +55,8 @@ def test_rows_are_in_the_order_of_ids(
 
 @pytest.mark.parametrize("indices", [[0, 0, 0], [2, 1, 3], [-1, 0, 1], [0, 1, 6], [0, 1], None])
 def test_checks_the_indices_of_a_custom_compressor(indices: list[int] | None) -> None:
-    replies = first_replies(small())
     read = Payload(np.ones(3), b"", None if indices is None else np.array(indices))
-    replies.compressors[0] = Mock(read=lambda *_: read)
+    replies = replies_read_by(lambda *_: read)
 
     with pytest.raises(MessageError):
         replies.accept(0, b"", b"")
@@ -194,17 +202,14 @@ class TestBatches:
         assert first_values(replies) == {0: 7, 1: 1, 2: 7}
 
     def test_survive_a_bug_in_a_custom_compressor(self) -> None:
-        replies = first_replies(small())
-        compressor, bug = replies.compressors[0], ZeroDivisionError()
+        compressor, bug = small().method.compressor, ZeroDivisionError()
 
-        class Buggy:
-            def read(self, values: bytes, *others: Any) -> Payload:
-                if not any(values):
-                    raise bug
-                return compressor.read(values, *others)
+        def read(values: bytes, *others: Any) -> Payload:
+            if not any(values):
+                raise bug
+            return compressor.read(values, *others)
 
-        buggy: Any = Buggy()
-        replies.compressors = [buggy] * 5
+        replies = replies_read_by(read)
 
         assert replies.accept_all([part(0), part(1, 0), part(2)]) == {1: bug}
         assert first_values(replies) == {0: 1, 2: 1}

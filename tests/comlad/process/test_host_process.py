@@ -71,6 +71,13 @@ def test_numpy_calls_work_in_a_forked_child(tmp_path: Path) -> None:
 assert_same_after_fork(lambda: comlad.aggregate(VECTORS, "trimmed-mean", f=2))
 assert_same_after_fork(lambda: comlad.attack(VECTORS, "alie", f=2, z=1.5))
 assert_same_after_fork(lambda: run(NUMPY))
+"""
+    check(script, tmp_path)
+
+
+@pytest.mark.long
+def test_studies_work_in_a_forked_child(tmp_path: Path) -> None:
+    script = """
 study = lambda: comlad.study(STUDY, out=str(os.getpid()), jobs=1, progress=False)
 assert_same_after_fork(lambda: study() is not None)
 """
