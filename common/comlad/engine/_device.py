@@ -101,7 +101,7 @@ class DeviceGroup:
         for compressor in self.method.possible_compressors:
             slots = [slot for slot in vectors if compressors[slot] is compressor]
             draws = self.draws(assignment, slots)
-            compressed = compress_all(compressor, [messages[slot] for slot in slots], draws)
+            compressed = compress_all(compressor, [payloads[slot] for slot in slots], draws)
             for slot, payload in zip(slots, compressed, strict=True):
                 payloads[slot] = payload
         return payloads

@@ -4,6 +4,7 @@ Both engines, networked and in-process, deliver every reply here as bytes.
 """
 
 import zlib
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -54,24 +55,24 @@ class Replies:
         The caller must `reject` the devices of the failed replies. An error is a MessageError
         unless a custom compressor has a bug, which must not lose the other devices' replies.
         """
-        errors, pending, seen = dict[int, Exception](), dict[int, Reply](), set[int]()
-        missing = self.cohort.missing
+        errors, seen, missing = dict[int, Exception](), set[int](), self.cohort.missing
+        by_format = defaultdict[int, list[tuple[int, Reply]]](list)
         for position, (device, values, indices) in enumerate(replies):
             try:
                 if device in missing and device not in seen:
                     seen.add(device)
                     for hook in self._hooks:
                         indices = hook.received(device, values, indices)  # noqa: PLW2901
-                    pending[position] = device, values, indices
+                    reply = device, values, indices
+                    by_format[id(self.compressors[device])].append((position, reply))
                 elif device in self.cohort.ignored:
                     self.cohort.ignored.remove(device)
                 else:
                     raise self.not_expected(device)
             except MessageError as error:
                 errors[position] = error
-        size, compressors = max(_BLOCK // self.method.width, 1), self.compressors
-        for compressor in self.method.possible_compressors:
-            group = [item for item in pending.items() if compressors[item[1][0]] is compressor]
+        size = max(_BLOCK // self.method.width, 1)
+        for group in by_format.values():
             for start in range(0, len(group), size):
                 errors |= self._decode(dict(group[start : start + size]))
         return dict(sorted(errors.items()))

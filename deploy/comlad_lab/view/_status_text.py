@@ -16,7 +16,7 @@ if TYPE_CHECKING:  # rich is optional
     from rich.console import RenderableType
 
 _STATE_COLORS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
-_CONNECTION_COLORS = {"online": "green", "late": "yellow", "offline": "red", "out": "red"}
+_CONNECTION_COLORS = {"online": "green", "late": "yellow", "offline": "red", "excluded": "red"}
 _FAULT_NAMES = {
     "stranger": "rejected connections",
     "cut_off": "closed connections",

@@ -186,7 +186,9 @@ def test_gives_a_group_with_an_attack() -> None:
     plan = first_plan(prepared)
 
     group = welcome.group(
-        prepared.data.train, prepared.experiment.attack, secrets_of(prepared.experiment)
+        prepared.data.train,
+        cast("Any", prepared.experiment.attack),
+        secrets_of(prepared.experiment),
     )
 
     (payload,), _ = device_messages(group, plan.assignment_for([1]), {})
@@ -411,7 +413,9 @@ def test_gives_a_group_without_secrets_by_default() -> None:
     secrets = secrets_of(prepared.experiment)
 
     def attacker(secrets: Secrets | None = None) -> Any:
-        return welcome.group(prepared.data.train, prepared.experiment.attack, secrets).attacker
+        return welcome.group(
+            prepared.data.train, cast("Any", prepared.experiment.attack), secrets
+        ).attacker
 
     assert attacker().secrets is None
     assert attacker(secrets).secrets is secrets
