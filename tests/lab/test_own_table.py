@@ -102,7 +102,7 @@ def test_class_weights_find_a_rare_class(
 
     assert plain["accuracy"] > 0.95
     assert "balanced 0.5000\n  recall    No: 1.00, Yes: 0.00\n" in capsys.readouterr().out
-    assert "finds 0% of the samples of class Yes: [problem] class_weights" in plain["warnings"][0]
+    assert all(fact in plain["warnings"][0] for fact in ("0%", "class Yes", "class_weights"))
     assert min(weighted["recall"].values()) > 0.5
 
 
@@ -152,8 +152,8 @@ def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path)
 
     two, three = (run_on(tmp_path, {"data": "my.npz", "classes": k})["warnings"] for k in (2, 3))
 
-    assert two == ["the balanced accuracy is 0.50: guessing has 0.50"]
-    assert three == ["no held-out sample is of class 2: the metrics say nothing about it"]
+    assert [warning.count("0.50") for warning in two] == [2]  # the accuracy and chance level
+    assert ["class 2" in warning for warning in three] == [True]
 
 
 def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ def test_the_files_are_data_of_devices(tmp_path: Path) -> None:
     [
         (0, [], "--devices"),
         (2, ["splt=iid"], "splt"),
-        (2, ["split=owner"], "split"),
+        (2, ["split=owner"], "owner"),
     ],
 )
 def test_refuses_what_cannot_be_split(

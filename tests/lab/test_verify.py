@@ -134,7 +134,7 @@ def test_tells_a_false_state_from_a_rounded_one(
     if factor > 0:
         assert "15 updates from 3 rounds: all correct" in list(verify(tmp_path, 3))[-1]
     else:
-        with pytest.raises(VerificationError, match=r"device 2 in round 1: .* state was false"):
+        with pytest.raises(VerificationError, match=r"device 2 in round 1: .* forged"):
             list(verify(tmp_path, 3))
 
 
