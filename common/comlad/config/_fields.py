@@ -8,6 +8,7 @@ replacements. A nested table is a field whose class implements `Nested`.
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import MISSING, fields
+from functools import lru_cache
 from types import NoneType, UnionType
 from typing import (
     Any,
@@ -15,6 +16,7 @@ from typing import (
     Protocol,
     TypeVar,
     Union,
+    cast,
     get_args,
     get_origin,
     get_type_hints,
@@ -26,6 +28,8 @@ from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
+# Resolving annotations would otherwise take most of the time of reading an experiment.
+_type_hints = lru_cache(256)(get_type_hints)
 
 
 @runtime_checkable
@@ -52,7 +56,7 @@ def read_fields(
     Raises:
         ConfigError: A key is unknown or missing, or its value is invalid.
     """
-    hints = get_type_hints(cls)
+    hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
     for key in table:
         if key not in schema and key in (renamed := getattr(cls, "RENAMED", {})):
