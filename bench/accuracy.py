@@ -1,6 +1,6 @@
 """Run the study byzfl.toml with comlad and with ByzFL, and print the table of docs/conventions.md.
 
-Aggregators and attacks are labelled with ByzFL's class names. ByzFL splits the samples and draws
+Aggregators and attacks are labeled with ByzFL's class names. ByzFL splits the samples and draws
 the minibatches itself, so the two libraries share only the test set.
 """
 
@@ -16,8 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 from bench.byzfl import Training, load_byzfl
 from comlad.datasets import Arrays
 from comlad.experiment import read_experiment
-from comlad_lab.study import RunOptions, complete_study, read_study
-from comlad_lab.study.shipped import study_file
+from comlad_lab.study import RunOptions, complete_study, read_study, study_file
 from comlad_lab.tables import Table
 
 

@@ -1,6 +1,7 @@
 """The time overhead of audits. `python -m bench.audits` prints how soon they catch attackers."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -38,9 +39,8 @@ def measure(quick: bool) -> Section:
     """Time both engines with and without audits."""
     keep_freed_memory()  # as in `comlad run`
     rows: list[tuple[Cell, ...]] = []
-    for name, tables, per_process in [("digits", _DIGITS, 1), ("cnn", _CNN, 7)][
-        : 1 if quick else 2
-    ]:
+    cases = [("digits", _DIGITS, 1), ("cnn", _CNN, 7)]
+    for name, tables, per_process in cases[: 1 if quick else None]:
         for engine in ("inprocess", "processes"):
             milliseconds = [0.0, 0.0]
             for audited in (False, True, True, False):
@@ -53,7 +53,7 @@ def measure(quick: bool) -> Section:
     return Section("Audits", _TEXT, columns, rows)
 
 
-def rounds_until_all_are_out(
+def rounds_to_exclude_all(
     devices: int, byzantine: int, share: float, rng: Generator, distance: float | None = None
 ) -> int:
     """Simulate the server's audit sampling, assuming that every audited attack is detected.
@@ -83,10 +83,8 @@ def rounds_table() -> Iterator[str]:
             cells.append(f"{expected_rounds(n, byzantine, share):,.0f}")
             for distance in (None, 1000.0, 0.0):
                 rng = np.random.default_rng(0)
-                found = [
-                    rounds_until_all_are_out(n, byzantine, share, rng, distance)
-                    for _ in range(trials)
-                ]
+                trial = partial(rounds_to_exclude_all, n, byzantine, share, rng, distance)
+                found = [trial() for _ in range(trials)]
                 digits, error = int(np.mean(found) < 100), np.std(found, ddof=1) / trials**0.5
                 cells.append(f"{np.mean(found):,.{digits}f} ± {error:,.{digits}f}")
             yield f"| {' | '.join(cells)} |"

@@ -24,10 +24,7 @@ def load_byzfl() -> tuple[Any, Any]:
 class Training:
     """ByzFL's clients, server and attacker, as in its train.py. Call `load_byzfl` first.
 
-    Args:
-        loaders: The minibatches of each honest client.
-        pipeline: ByzFL's class names, such as "NNM + TrMean".
-        settings: Additional parameters for ByzFL's Client and Server.
+    There is one loader per honest client. `pipeline` has the form "NNM + TrMean".
     """
 
     def __init__(

@@ -177,11 +177,8 @@ def main(out: Path) -> None:
     with TemporaryDirectory() as scratch, chdir(scratch):
         for table in TABLES:
             rows = _read(table)
-            facts = {
-                "table": f"{table.package} {table.name}",
-                "rows": len(rows),
-                "kind": table.kind,
-            }
+            name = f"{table.package} {table.name}"
+            facts = {"table": name, "rows": len(rows), "kind": table.kind}
             for seed in range(SEEDS):
                 runs += [facts | run for run in compare(rows, table.label, table.kind, seed)]
     out.mkdir(parents=True, exist_ok=True)

@@ -4,29 +4,38 @@ import csv
 import io
 import os
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from comlad.errors import ConfigError
 
-__all__ = ["to_csv", "write_bytes", "write_text"]
 
-
-def write_text(path: Path, text: str) -> None:
-    """Write a file atomically, creating its directory if necessary."""
-    draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
+@contextmanager
+def writing(path: Path, key: str = "--out") -> Iterator[None]:
+    """Turn an OSError into a ConfigError that blames the option `key`."""
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        draft.write_text(text, "utf-8")
-        draft.replace(path)
+        yield
     except OSError as error:
-        message = f"cannot write {path} ({error}); choose a different --out"
-        raise ConfigError(message, key="--out", code="unwritable") from error
+        message = f"cannot write to {path} ({error.strerror}); choose a different {key}"
+        raise ConfigError(message, key=key, code="unwritable") from error
 
 
-def write_bytes(path: Path, data: bytes, mode: int) -> None:
-    """Write a file atomically with the given permissions, unless it is already up to date."""
+def write_file(path: Path, contents: str | bytes) -> None:
+    """Write an output file atomically, creating its directory if necessary."""
+    draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            draft.write_bytes(contents.encode() if isinstance(contents, str) else contents)
+            draft.replace(path)
+        finally:
+            draft.unlink(missing_ok=True)
+
+
+def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
+    """Write a key or certificate atomically and durably, unless it is already up to date."""
     if path.exists() and path.read_bytes() == data:
         return
     # mkstemp uses O_EXCL and mode 600, so a private key is never readable by other users.
@@ -38,17 +47,17 @@ def write_bytes(path: Path, data: bytes, mode: int) -> None:
             os.fchmod(descriptor, mode)
             os.fsync(descriptor)
         Path(draft).replace(path)
-    except BaseException:
+    finally:
         Path(draft).unlink(missing_ok=True)
-        raise
 
 
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)
-    text = io.StringIO()
     columns = list(dict.fromkeys(key for row in rows for key in row))
-    writer = csv.DictWriter(text, columns, lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(rows)
+    return csv_text([columns, *([row.get(key) for key in columns] for row in rows)])
+
+
+def csv_text(rows: Iterable[Iterable[object]]) -> str:
+    csv.writer(text := io.StringIO(), lineterminator="\n").writerows(rows)
     return text.getvalue()

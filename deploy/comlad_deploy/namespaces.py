@@ -6,7 +6,6 @@ closes. The namespace and its links therefore disappear even if this process is 
 
 import logging
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,22 +15,14 @@ from pathlib import Path
 
 from comlad.errors import ConfigError
 
-__all__ = [
-    "check_requirements",
-    "command_in",
-    "create_namespace",
-    "preserve_packet_order",
-    "run_batch",
-]
-
 logger = logging.getLogger(__name__)
 
 _PROGRAMS = ("ip", "nsenter", "tc", "unshare")
 _CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21}  # linux/capability.h
 
-# The holder's script. IPv6 is disabled because neighbour discovery would add to the byte counts.
+# IPv6 is disabled because neighbor discovery would add to the byte counts.
 # $0 is the queue limit. `cat` keeps the namespace alive, and its echo signals that setup is done.
-_HOLD = """
+_HOLDER_SCRIPT = """
 cd /proc/sys/net
 echo 1 > ipv6/conf/default/disable_ipv6
 echo $0 > ipv4/tcp_limit_output_bytes
@@ -45,7 +36,8 @@ def check_requirements() -> None:
         missing = [f"Linux (this is {sys.platform})"]
     else:
         missing = [program for program in _PROGRAMS if shutil.which(program) is None]
-        effective = _capabilities()
+        status = Path("/proc/self/status").read_text("ascii")
+        effective = int(status.partition("CapEff:")[2].split()[0], 16)
         missing += [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]
     if missing:
         raise ConfigError(
@@ -62,7 +54,7 @@ def create_namespace(queue_limit: int) -> Iterator[int]:
     `queue_limit` sets net.ipv4.tcp_limit_output_bytes: the bytes that a connection may queue.
     """
     with subprocess.Popen(
-        ["unshare", "--net", "sh", "-c", _HOLD, str(queue_limit)],
+        ["unshare", "--net", "sh", "-c", _HOLDER_SCRIPT, str(queue_limit)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -114,13 +106,7 @@ def _run(holder: int, command: list[str], lines: list[str]) -> subprocess.Comple
     return subprocess.run(command_in(holder, command), input=text, capture_output=True, check=False)
 
 
-def _capabilities() -> int:
-    status = Path("/proc/self/status").read_text("ascii")
-    return int(re.findall(r"^CapEff:\s*([0-9a-f]+)$", status, re.MULTILINE)[0], 16)
-
-
 def _failed(program: str, stderr: bytes) -> ConfigError:
     reason = " ".join(stderr.decode(errors="replace").split())
-    return ConfigError(
-        f"cannot set up the network: {program} failed ({reason})", code="unavailable"
-    )
+    message = f"cannot set up the network: {program} failed ({reason})"
+    return ConfigError(message, code="unavailable")

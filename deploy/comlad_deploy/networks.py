@@ -22,8 +22,6 @@ from comlad_deploy.namespaces import (
     run_batch,
 )
 
-__all__ = ["Network", "bits_per_second", "shaped_network"]
-
 _UNITS = {"kbit": 10**3, "mbit": 10**6, "gbit": 10**9}
 _FRAME_BYTES = 1514  # an MTU of 1500 plus the Ethernet header
 _LINKS = list(IPv4Network("10.77.0.0/16").subnets(new_prefix=30))
@@ -37,11 +35,9 @@ class Network:
     devices: tuple[int, ...]
 
     def on_server(self, command: list[str]) -> list[str]:
-        """Wrap a command so that it runs in the server's namespace."""
         return command_in(self.server, command)
 
     def on_device(self, index: int, command: list[str]) -> list[str]:
-        """Wrap a command so that it runs in the namespace of a device process."""
         return command_in(self.devices[index], command)
 
     def server_host(self, index: int) -> str:
@@ -50,10 +46,10 @@ class Network:
 
     def cut(self, index: int) -> None:
         """Drop all packets on the link of a device process, without closing connections."""
-        run_batch("ip", self.server, [f"link set {_server_end(index)} down"])
+        run_batch("ip", self.server, [f"link set device{index} down"])
 
     def restore(self, index: int) -> None:
-        run_batch("ip", self.server, [f"link set {_server_end(index)} up"])
+        run_batch("ip", self.server, [f"link set device{index} up"])
 
 
 @contextmanager
@@ -86,13 +82,13 @@ def bits_per_second(option: str, rate: str | None) -> int | None:
         bits = round(float(match[1]) * _UNITS[match[2]])
         if 10**3 <= bits <= 10**11:
             return bits
-    raise invalid(option, rate, "must be a rate from 1kbit to 100gbit", "for example, use 10mbit")
+    raise invalid(option, rate, "must be a rate from 1kbit to 100gbit, such as 10mbit")
 
 
 def _connect(network: Network, up: int | None, down: int | None) -> None:
     """Connect each device's namespace to the server's, and limit the rate in both directions."""
     interfaces, queues = ["link set lo up"], []
-    names = [_server_end(index) for index in range(len(network.devices))]
+    names = [f"device{index}" for index in range(len(network.devices))]
     for index, (name, holder) in enumerate(zip(names, network.devices, strict=True)):
         interfaces.append(f"link add {name} type veth peer name eth0 netns {holder}")
         interfaces += _configure(name, f"{_LINKS[index][1]}/30")
@@ -105,11 +101,6 @@ def _connect(network: Network, up: int | None, down: int | None) -> None:
         run_batch("ip", holder, interfaces)
         run_batch("tc", holder, _limit_rate("eth0", up))
         preserve_packet_order(holder, ["eth0"])
-
-
-def _server_end(index: int) -> str:
-    """The name of the server-side interface of a device's link."""
-    return f"device{index}"
 
 
 def _configure(name: str, address: str) -> list[str]:

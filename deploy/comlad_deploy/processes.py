@@ -8,7 +8,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,8 +25,6 @@ from comlad_device import ATTACK_FAILED
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
 from comlad_server.side_process import process_environment
-
-__all__ = ["ProcessError", "device_command", "process_count", "run_processes", "server_command"]
 
 logger = logging.getLogger(__name__)
 
@@ -63,11 +61,8 @@ async def run_processes(
     its results so far.
 
     Args:
-        directory: The server's output directory.
-        per_process: The number of devices per process.
         watch: Called with each server event.
         network: Provides a link for each of the `process_count` processes (default: loopback).
-        server_options: Additional options for comlad-server.
         state: The directory in which devices save their optimizer state (default: not saved).
     """
     experiment = prepared.experiment
@@ -83,8 +78,7 @@ async def run_processes(
         await cluster.follow(watch, experiment.rounds)
     finally:
         await cluster.end()
-    summary: dict[str, Any] = json.loads((directory / "summary.json").read_text("utf-8"))
-    return summary
+    return dict(json.loads((directory / "summary.json").read_text("utf-8")))
 
 
 def process_count(experiment: Experiment, per_process: int = 1) -> int:
@@ -117,7 +111,7 @@ class _Cluster:
         self._port = ""
         self._devices: list[_Process] = []
         self._exits: list[asyncio.Task[str | None]] = []
-        self._has_begun = False
+        self._has_started = False
 
     async def start_server(self, experiment: Path, options: Sequence[str]) -> dict[str, Any]:
         """Start the server on a free port, and return its "listening" event."""
@@ -129,9 +123,8 @@ class _Cluster:
             command += ["--listen", "0.0.0.0:0", "--insecure", "--count-link"]
             command = self._network.on_server(command)
         self._server = await _start(command, asyncio.subprocess.PIPE)
-        self._server_exit = asyncio.ensure_future(
-            _failure("the server", "comlad-server", self._server)
-        )
+        failure = _failure("the server", "comlad-server", self._server)
+        self._server_exit = asyncio.ensure_future(failure)
         event = await _next_event(self._server)
         if event is None:
             await self._check_server()
@@ -208,9 +201,9 @@ class _Cluster:
                     logger.warning("still waiting for device %d%s", first, more)
                     continue
                 case {"event": "started"}:
-                    self._has_begun = True
+                    self._has_started = True
                 case {"event": "resumed", "round": round}:
-                    self._has_begun = round >= rounds  # a finished run has no "started" event
+                    self._has_started = round >= rounds  # a finished run has no "started" event
             watch(event)
 
     async def _first_failure(self) -> str | None:
@@ -222,11 +215,11 @@ class _Cluster:
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
         reason = await _failure(device.name, device.program, process)
-        if reason is None and self._has_begun:
+        if reason is None and self._has_started:
             return None
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
-        out = {finding.device for finding in read_findings(self._directory) if finding.out}
-        if out.issuperset(device.ids):
+        excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
+        if excluded.issuperset(device.ids):
             return None
         return reason or f"{device.name} exited before the run started"
 
@@ -236,11 +229,14 @@ async def _failure(name: str, program: str, process: _Process) -> str | None:
 
     Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
     """
+    assert process.stderr is not None
     last = ""
-    async for line in _lines(process.stderr):
-        if last:
-            print(last, file=sys.stderr)
-        last = line
+    while not process.stderr.at_eof():
+        with suppress(ValueError):  # the line is longer than the stream's buffer
+            if line := (await process.stderr.readline()).decode(errors="replace").rstrip():
+                if last:
+                    print(last, file=sys.stderr)
+                last = line
     status = await process.wait()
     if status == 0:
         if last:
@@ -254,19 +250,6 @@ async def _failure(name: str, program: str, process: _Process) -> str | None:
     return f"{name} failed: {reason}"
 
 
-async def _lines(stream: asyncio.StreamReader | None) -> AsyncIterator[str]:
-    assert stream is not None
-    while True:
-        try:
-            line = await stream.readline()
-        except ValueError:  # longer than the stream's buffer
-            continue
-        if not line:
-            return
-        if text := line.decode(errors="replace").rstrip():
-            yield text
-
-
 def _device_commands(
     prepared: Prepared, per_process: int, directory: Path, state: Path | None
 ) -> list[_DeviceCommand]:
@@ -277,11 +260,10 @@ def _device_commands(
     if experiment.local.optimizer is not None:
         options += ["--state", str(state or "none")]
     prepared.check_device_data()
-    if prepared.device_data:
+    if prepared.device_source:
         options += ["--data", prepared.device_source]
-    honest_options = [*options, "--report"] if prepared.reporting else options
-    if experiment.privacy is not None:
-        honest_options = [*honest_options, "--simulate-privacy"]
+    # All data is on this machine, so any privacy noise may be simulated.
+    honest_options = [*options, "--simulate-privacy", *["--report"] * bool(prepared.reporting)]
     commands = [_device("comlad-device", ids, honest_options) for ids in honest]
     if isinstance(attack := experiment.attack, ExternalAttack):
         command = list(attack.command)
@@ -329,9 +311,7 @@ async def _start(command: Sequence[str], stdout: int, **variables: str) -> _Proc
 async def _next_event(server: _Process) -> dict[str, Any] | None:
     """The server's next event; None if its stdout is closed."""
     assert server.stdout is not None
-    line = await server.stdout.readline()
-    event: dict[str, Any] | None = json.loads(line) if line else None
-    return event
+    return dict(json.loads(line)) if (line := await server.stdout.readline()) else None
 
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:

@@ -12,8 +12,6 @@ from comlad.process.grpc_settings import configure_grpc
 from comlad.process.signals import exit_in_time
 from comlad_lab.commands import COMMANDS
 
-__all__ = ["main"]
-
 logger = logging.getLogger(__name__)
 
 
@@ -27,21 +25,18 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
             options.pop("command").run(options)
-    except ComladError as error:
-        logger.debug("failed", exc_info=True)
-        print(f"comlad: {error}", file=sys.stderr)
-        sys.exit(2 if isinstance(error, ConfigError) else getattr(error, "status", 1))
     except KeyboardInterrupt:
         print("comlad: interrupted; the results so far are kept", file=sys.stderr)
         sys.exit(130)
     except BrokenPipeError:  # for example when piped into head
         sys.stderr.close()
         sys.exit(1)
-    except Exception as error:  # for example a full disk, or a bug in a custom component
+    except Exception as error:
         logger.debug("failed", exc_info=True)
-        reason = error if isinstance(error, OSError) else describe_exception(error)
+        reason = error if isinstance(error, ComladError | OSError) else describe_exception(error)
         print(f"comlad: {reason}", file=sys.stderr)
-        sys.exit(1)
+        status = getattr(error, "status", 1) if isinstance(error, ComladError) else 1
+        sys.exit(2 if isinstance(error, ConfigError) else status)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -56,7 +51,7 @@ def _parser() -> argparse.ArgumentParser:
         choices=["debug", "info", "warning", "error"],
         help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     for command in COMMANDS:
         command.add_to(commands.add_parser)
     return parser

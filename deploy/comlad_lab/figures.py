@@ -14,8 +14,6 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-__all__ = ["COLORS", "LAYERS", "CurveEnd", "StyledFigure", "drawing", "label_ends"]
-
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
 
@@ -87,10 +85,8 @@ def label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
     values, labels, colors, dashes = zip(*ends, strict=True)
     texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
     extent, lines = axes.get_window_extent(), max(text.count("\n") + 1 for text in texts)
-    inch, pitch = (
-        axes.figure.dpi / extent.width,
-        _LINE_INCHES * axes.figure.dpi / extent.height * lines,
-    )
+    inch = axes.figure.dpi / extent.width
+    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * lines
     points = axes.transData.transform([(1.0, value) for value in values])
     heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
     for text, color, dash, y in zip(texts, colors, dashes, heights, strict=True):
@@ -98,9 +94,8 @@ def label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
         x = 1 + (0.5 if show_dashes else 0.125) * inch
         axes.text(x, y, text, va="center", fontweight="bold", **style)
         if show_dashes:
-            axes.add_line(
-                Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
-            )
+            sample = Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
+            axes.add_line(sample)
 
 
 def _spread(heights: Sequence[float], pitch: float) -> list[float]:

@@ -16,25 +16,17 @@ from comlad.experiment import Experiment
 if TYPE_CHECKING:  # matplotlib is optional
     from comlad_lab.figures import StyledFigure
 
-__all__ = ["ClassCounts", "count_classes", "draw_histograms"]
-
-_MOST_IN_LEGEND = 20
+_MAX_IN_LEGEND = 20
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ClassCounts:
-    """The number of training samples per subset and class.
+    """The number of training samples per subset and class."""
 
-    Args:
-        counts: Shape (subsets, classes).
-        is_by_device: True if device i trains on subset i alone in every round.
-        byzantine: The subsets that belong to Byzantine devices.
-    """
-
-    counts: NDArray[np.intp]
+    counts: NDArray[np.intp]  # shape (subsets, classes)
     classes: tuple[str, ...]
-    is_by_device: bool
-    byzantine: frozenset[int]
+    is_by_device: bool  # device i trains only on subset i, in every round
+    byzantine: frozenset[int]  # the subsets that belong to Byzantine devices
 
 
 def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
@@ -87,7 +79,7 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
             axes.set_title(title, loc="left", fontsize=10, color="#333333")
             name = "device" if data.is_by_device else "subset (devices share or swap them)"
             axes.set_xlabel(f"{name} (pale: Byzantine)" if data.byzantine else name)
-        if len(classes) <= _MOST_IN_LEGEND:
+        if len(classes) <= _MAX_IN_LEGEND:
             keys = [Patch(color=color, label=label) for label, color in colors.items()]
             figure.axes[0].legend(
                 handles=keys[::-1], title="class", loc="center left", bbox_to_anchor=(1, 0.5)

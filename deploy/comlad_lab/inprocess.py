@@ -15,11 +15,10 @@ from comlad.experiment import Prepared
 from comlad.prediction import describe_model
 from comlad.runs import Participation
 from comlad.session import Simulation
+from comlad_deploy.processes import Watch
 from comlad_server.audit_files import write_audit
 from comlad_server.checkpoints import Checkpoint, Checkpoints
 from comlad_server.result_files import Results, versions
-
-__all__ = ["has_large_device_states", "run_inprocess"]
 
 logger = logging.getLogger(__name__)
 
@@ -30,19 +29,17 @@ def run_inprocess(
     prepared: Prepared,
     results: Results,
     per_process: int = 1,
-    watch: Callable[[dict[str, Any]], None] = lambda _: None,
+    watch: Watch = lambda _: None,
     *,
     participation: Sequence[Participation] | None = None,
     checkpoints: Checkpoints | None = None,
     resumed: Checkpoint | None = None,
     before_round: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
-    """Run an experiment and return the contents of summary.json.
+    """Run a `Simulation` to its end, and return the contents of summary.json.
 
     Args:
-        per_process: The number of devices that would share a process; affects the byte counts.
         watch: Called after each round with its number and, if evaluated, its metrics.
-        participation: The missing and rejected replies of each round, to replay a recorded run.
         before_round: Called before each round; if it raises, the run ends.
 
     Raises:
@@ -62,18 +59,15 @@ def run_inprocess(
         def save_checkpoint(at_the_end: bool = False) -> None:
             # The run may have ended in the middle of a round, or before the round was written.
             complete = session.is_resumable and simulation.recorded == results.rounds
-            if checkpoints is None or not complete:
-                return
-            if checkpoints.due(results.rounds, at_the_end):
+            if checkpoints is not None and complete and checkpoints.due(results.rounds, at_the_end):
                 seconds = seconds_before + time.perf_counter() - started
                 is_finished = results.rounds == session.rounds
-                drops = is_finished and has_large_device_states(prepared)
-                snapshot = session.snapshot() if drops else simulation.snapshot()
+                omits_devices = is_finished and has_large_device_states(prepared)
+                snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+                checkpoint = Checkpoint(snapshot, results.rounds_bytes(), {"seconds": seconds})
                 try:
                     results.sync()
-                    checkpoints.save(
-                        Checkpoint(snapshot, results.rounds_bytes(), {"seconds": seconds})
-                    )
+                    checkpoints.save(checkpoint)
                 except OSError as error:
                     logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 

@@ -9,8 +9,6 @@ from typing import Any, TypeVar
 
 from comlad.process.signals import handle_signals
 
-__all__ = ["defer_interrupts", "interrupt_on_signals", "run_until_signal"]
-
 T = TypeVar("T")
 
 

@@ -4,6 +4,7 @@ import inspect
 import json
 import math
 import re
+from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from types import NoneType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -19,8 +20,6 @@ from comlad.experiment import PRESETS
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
 from comlad_lab.tables import Table
-
-__all__ = ["REGISTRIES", "algorithms_page", "list_components", "parameter_meanings"]
 
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.family: registry
@@ -91,23 +90,22 @@ def list_components(family: str | None, *, as_json: bool, markdown: bool) -> Non
         print(algorithms_page(), end="")
         return
     families = {
-        name: [_describe(registry, kind) for kind in registry.kinds()]
-        + [_describe_shadowed(kind, package) for kind, package in registry.shadowed().items()]
+        name: [*_describe_family(registry)]
         for name, registry in REGISTRIES.items()
         if family in (None, name)
     }
     if as_json:
         print(json.dumps(families, indent=2))
         return
-    for name, parts in families.items():
+    for name, components in families.items():
         print(name)
-        for part in parts:
+        for component in components:
             parameters = ", ".join(
                 key if value["required"] else f"{key} = {value['default']!r}"
-                for key, value in part["parameters"].items()
+                for key, value in component["parameters"].items()
             )
-            package = "" if part["package"] == "comlad" else f"  [{part['package']}]"
-            print(f"  {part['kind']}({parameters}){package}\n      {part['summary']}")
+            package = "" if component["package"] == "comlad" else f"  [{component['package']}]"
+            print(f"  {component['kind']}({parameters}){package}\n      {component['summary']}")
 
 
 def algorithms_page() -> str:
@@ -117,45 +115,45 @@ def algorithms_page() -> str:
         sections.append(f"## {family.capitalize()}\n\n{_FAMILY_TEXTS[family]}\n")
         if overview := _OVERVIEWS.get(family):
             sections.append(overview(registry))
-        sections += [
-            _part_section(kind, registry.builtin[kind]) for kind in sorted(registry.builtin)
-        ]
+        sections += [_section(kind, registry.builtin[kind]) for kind in sorted(registry.builtin)]
     return "\n".join(sections)
 
 
-def parameter_meanings(part: type[Any]) -> dict[str, str]:
+def parameter_meanings(component: type[Any]) -> dict[str, str]:
     """The description of each parameter, from the Args sections of a class and its bases."""
-    docs = [inspect.getdoc(base) or "" for base in reversed(part.__mro__)]
+    docs = [inspect.getdoc(base) or "" for base in reversed(component.__mro__)]
     arguments = "\n".join(doc.partition(_ARGUMENTS)[2] for doc in docs)
     entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
     texts = {name: " ".join(text.split()) for name, text in entries}
-    return {field.name: texts[field.name] for field in fields(part) if field.name in texts}
+    return {field.name: texts[field.name] for field in fields(component) if field.name in texts}
+
+
+def _describe_family(registry: Registry[Any]) -> Iterator[dict[str, Any]]:
+    yield from (_describe(registry, kind) for kind in registry.kinds())
+    for kind, package in registry.shadowed().items():
+        summary = f"Ignored: comlad has a built-in {kind!r}. Rename this one to use it."
+        yield {"kind": kind, "summary": summary, "package": package, "parameters": {}}
 
 
 def _describe(registry: Registry[Any], kind: str) -> dict[str, Any]:
     try:
-        part = registry.lookup(kind)
+        component = registry.lookup(kind)
     except ConfigError as error:
         return {"kind": kind, "summary": str(error), "package": "broken", "parameters": {}}
-    doc = inspect.getdoc(part) or ""
+    doc = inspect.getdoc(component) or ""
     return {
         "kind": kind,
         "summary": " ".join(doc.split("\n\n")[0].split()),
-        "package": part.__module__.partition(".")[0],
+        "package": component.__module__.partition(".")[0],
         "parameters": {
             field.name: {
-                "type": _type_name(get_type_hints(part)[field.name]),
+                "type": _type_name(get_type_hints(component)[field.name]),
                 "required": field.default is MISSING,
                 "default": None if field.default is MISSING else field.default,
             }
-            for field in fields(part)
+            for field in fields(component)
         },
     }
-
-
-def _describe_shadowed(kind: str, package: str) -> dict[str, Any]:
-    summary = f"Ignored: comlad has a built-in {kind!r}. Rename this one to use it."
-    return {"kind": kind, "summary": summary, "package": package, "parameters": {}}
 
 
 def _type_name(hint: Any) -> str:
@@ -167,15 +165,15 @@ def _type_name(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", "")
 
 
-def _part_section(kind: str, part: type[Any]) -> str:
-    text, *_ = (inspect.getdoc(part) or "").partition(_ARGUMENTS)
+def _section(kind: str, component: type[Any]) -> str:
+    text, *_ = (inspect.getdoc(component) or "").partition(_ARGUMENTS)
     lines = [f"### {kind}", "", _escape(text), ""]
-    if meanings := parameter_meanings(part):
+    if meanings := parameter_meanings(component):
         lines += ["| parameter | type | default | |", "|---|---|---|---|"]
-        for field in fields(part):
+        for field in fields(component):
             cells = (
                 f"`{field.name}`",
-                _plain_type_name(get_type_hints(part)[field.name]),
+                _plain_type_name(get_type_hints(component)[field.name]),
                 "required" if field.default is MISSING else f"`{json.dumps(field.default)}`",
                 meanings.get(field.name, ""),
             )

@@ -9,10 +9,8 @@ from comlad.datasets import Encoding
 from comlad.errors import ConfigError
 from comlad.prediction import Prediction, load_model
 from comlad.runs import read_summary
-from comlad_lab.files import csv_text, write_file
+from comlad_deploy.files import csv_text, write_file
 from comlad_lab.text import describe_scores
-
-__all__ = ["predict_file"]
 
 logger = logging.getLogger(__name__)
 
@@ -25,13 +23,13 @@ def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> No
     model = load_model(run)
     summary = read_summary(run) or {}
     for warning in filter(None, [summary.get("stopped"), *summary.get("warnings", ())]):
-        logger.warning("the run in %s ended with: %s", run, warning)
+        logger.warning("the run in %s reported: %s", run, warning)
     prediction = model.predict(data)
     text = (_as_json if as_json else _as_csv)(model.encoding, prediction)
     if out is None:
         sys.stdout.write(text)
     else:
-        write_file(out, text.encode())
+        write_file(out, text)
     if not as_json:
         scores = describe_scores(prediction.metrics, prediction.recall)
         remark = prediction.unscored and f"; no metrics: {prediction.unscored}"
@@ -42,8 +40,8 @@ def _as_csv(encoding: Encoding, prediction: Prediction) -> str:
     """One row per sample, with its label and the probability of each class."""
     rows = [[encoding.label, *(f"p({name})" for name in encoding.classes or ())]]
     for row, label in enumerate(prediction.labels.tolist()):
-        shares = () if prediction.probabilities is None else prediction.probabilities[row]
-        rows.append([label, *(f"{share:.6g}" for share in shares)])
+        probabilities = () if prediction.probabilities is None else prediction.probabilities[row]
+        rows.append([label, *(f"{each:.6g}" for each in probabilities)])
     return csv_text(rows)
 
 

@@ -11,8 +11,6 @@ from importlib.util import find_spec
 from threading import Event, Thread
 from typing import Any
 
-__all__ = ["progress", "progress_bar"]
-
 # Updates the display with the number of finished steps and a description.
 Show = Callable[[int, str], object]
 

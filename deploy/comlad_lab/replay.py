@@ -20,36 +20,31 @@ from comlad.runs import (
 )
 from comlad.session import Simulation
 
-__all__ = [
-    "Replay",
-    "describe_decoding",
-    "participation_in",
-    "replay_run",
-    "undecoded_in",
-    "with_recorded_data",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """The result of replaying a run.
+    """The result of replaying a run."""
 
-    Args:
-        equal: True if the replay produced the recorded model.
-        absences: The number of missing and rejected replies, which the replay also omitted.
-        changed_data: The devices whose recorded sample count differs from the replay's.
-        decoding: The result of `describe_decoding`.
-    """
-
-    equal: bool
+    equal: bool  # the replay produced the recorded model
     model_sha256: str
-    absences: int
-    changed_data: Sequence[int] = ()
-    decoding: str = ""
+    absences: int  # the missing and rejected replies, which the replay also omitted
+    changed_data: Sequence[int]  # the devices whose sample count has changed since the run
+    decoding: str  # from `describe_decoding`
+
+    def __str__(self) -> str:
+        text = "in one process"
+        if self.absences:
+            text += f", omitting the {self.absences} missing or rejected replies"
+        if self.equal:
+            return f"{text}: the same model, bit for bit"
+        ids = write_ids(self.changed_data)
+        changed = ids and f"the sample counts of devices {ids} have changed since the run"
+        different = f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"
+        return "; ".join(filter(None, [different, self.decoding, changed]))
 
 
 def replay_run(run: RunReader, data: str | None) -> Replay:
-    """Replay the recorded rounds of a fully read run; `data` is as in `with_device_data`."""
+    """Replay a run whose rounds have all been read; `data` is the value of --data."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
     totals, file = run.totals, run.directory / "rounds.jsonl"

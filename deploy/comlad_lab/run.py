@@ -3,9 +3,9 @@
 import json
 import logging
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
@@ -26,7 +26,7 @@ from comlad.experiment import (
 from comlad.problems import NeuralNetwork
 from comlad.runs import Participation, check_steps
 from comlad_deploy.networks import Network
-from comlad_deploy.processes import run_processes
+from comlad_deploy.processes import Watch, run_processes
 from comlad_lab.inprocess import has_large_device_states, run_inprocess
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.progress import progress
@@ -45,8 +45,6 @@ from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, default_directory, finished_summary
 from comlad_server.result_files import Results
 
-__all__ = ["CheckpointOptions", "Engine", "run_file", "run_prepared"]
-
 logger = logging.getLogger(__name__)
 
 Engine = Literal["processes", "inprocess"]
@@ -58,24 +56,14 @@ _DEVICE_STATES = Path("checkpoints", "devices")
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOptions:
-    """Checkpoint every `every` rounds; `resume` uses `resume_from` or the latest checkpoint."""
+    """The checkpoint options of `comlad run`. With `every = 0`, no checkpoints are written."""
 
     resume: bool = False
     resume_from: Path | None = None
     every: int = 50
 
-    def __post_init__(self) -> None:
-        require(self.every >= 1, "--checkpoint-every", self.every, "must be at least 1")
 
-    @property
-    def arguments(self) -> list[str]:
-        """The equivalent command-line options of comlad-server."""
-        arguments = ["--checkpoint-every", str(self.every)]
-        if self.resume:
-            arguments.append("--resume")
-        if self.resume_from is not None:
-            arguments += ["--resume-from", str(self.resume_from)]
-        return arguments
+NO_CHECKPOINTS = CheckpointOptions(every=0)
 
 
 def run_file(
@@ -98,8 +86,8 @@ def run_file(
 ) -> None:
     """Run an experiment file and print its summary."""
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    require(checkpoint_every >= 1, "--checkpoint-every", checkpoint_every, "must be at least 1")
     resume = resume or resume_from is not None
-    checkpoint_options = CheckpointOptions(resume, resume_from, checkpoint_every)
     if track is not None:
         check_installed(track, "--track")
     experiment = read_experiment_file(path, assignments)
@@ -108,30 +96,25 @@ def run_file(
     directory = out or default_directory(experiment.name, resume=resume, overwrite=overwrite)
     if resume:
         prepared = with_checkpoint_scales(directory, prepared, resume_from)
-    attended = undecoded = None
+    recorded = undecoded = None
     if replay is not None:
         if engine != "inprocess":
-            raise ConfigError(
-                "--replay requires --engine inprocess", key="--replay", code="conflict"
-            )
+            message = "--replay requires --engine inprocess"
+            raise ConfigError(message, key="--replay", code="conflict")
         with error_context("--replay"):
-            attended = participation_in(replay, experiment.devices.count, experiment.rounds)
+            recorded = participation_in(replay, experiment.devices.count, experiment.rounds)
         undecoded = undecoded_in(replay, experiment.rounds)
     if report and (engine != "processes" or data is None):
         message = "--report requires --data and --engine processes"
         raise ConfigError(message, key="--report", code="conflict")
-    if data is not None and attended is not None:
-        prepared = with_recorded_data(prepared, data, attended)
+    if data is not None and recorded is not None:
+        prepared = with_recorded_data(prepared, data, recorded)
     elif data is not None:
         honest, _ = process_groups(experiment.devices, experiment.seed, per_process)
         prepared = with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
-    prepared.check_device_data()
-    # A replay uses the weights that the devices stated in the recorded run.
-    weight_warnings = prepared.check_weights() if attended is None else []
-    for warning in (*run_warnings(prepared), *weight_warnings):
-        logger.warning("%s", warning)
+    check_and_warn(prepared, is_replay=recorded is not None)
     if not as_json:
-        _print_setting(prepared)
+        _print_setup(prepared)
     with tracked(track, directory, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork)
         with progress(experiment.name, experiment.rounds, as_json, is_slow) as show:
@@ -150,8 +133,8 @@ def run_file(
                 engine,
                 per_process,
                 watch,
-                participation=attended,
-                checkpoint_options=checkpoint_options,
+                participation=recorded,
+                checkpoint_options=CheckpointOptions(resume, resume_from, checkpoint_every),
                 dashboard=in_browser,
                 overwrite=overwrite,
             )
@@ -163,31 +146,36 @@ def run_file(
     check_steps(summary)
 
 
+def check_and_warn(prepared: Prepared, *, is_replay: bool = False) -> None:
+    """Raise ConfigError if the run cannot start on this machine, and log its warnings."""
+    prepared.check_device_data()
+    weights = [] if is_replay else prepared.check_weights()  # a replay uses the recorded weights
+    for warning in (*run_warnings(prepared), *weights):
+        logger.warning("%s", warning)
+
+
 def run_prepared(
     prepared: Prepared,
     directory: Path,
     engine: Engine,
-    per_process: int,
-    watch: Callable[[dict[str, Any]], None],
+    per_process: int = 1,
+    watch: Watch = lambda _: None,
     *,
     network: Network | None = None,
     participation: Sequence[Participation] | None = None,
-    checkpoint_options: CheckpointOptions | None = None,
+    checkpoint_options: CheckpointOptions = NO_CHECKPOINTS,
     dashboard: bool = False,
     overwrite: bool = False,
 ) -> dict[str, Any]:
     """Run an experiment, write its results to `directory`, and return its summary.
 
     Args:
-        per_process: The number of devices per process.
         watch: Called with each event of the run.
         network: The links of the device processes (default: loopback).
         participation: The missing and rejected replies of a recorded run, for an in-process replay.
-        checkpoint_options: If None, the run neither writes checkpoints nor resumes.
         dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
     """
-    resume = checkpoint_options is not None and checkpoint_options.resume
-    resume_from = None if checkpoint_options is None else checkpoint_options.resume_from
+    resume, resume_from, every = astuple(checkpoint_options)
     if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
         logger.warning("the run in %s has already finished; keeping its results", directory)
         return summary
@@ -196,13 +184,11 @@ def run_prepared(
         check_no_results(directory, resumed, resume=resume)
     if engine == "processes":
         del resumed  # the server reads the checkpoint itself
-        arguments, state = ["--checkpoint-every", "0"], None
-        if checkpoint_options is not None:
-            arguments, state = checkpoint_options.arguments, directory / _DEVICE_STATES
-        if overwrite:
-            arguments.append("--overwrite")
-        if dashboard:
-            arguments += ["--page", _DASHBOARD_ADDRESS]
+        options = [f"--checkpoint-every={every}"]
+        options += ["--resume"] * resume + ["--overwrite"] * overwrite
+        options += [f"--resume-from={resume_from}"] if resume_from else []
+        options += [f"--page={_DASHBOARD_ADDRESS}"] if dashboard else []
+        state = directory / _DEVICE_STATES if every else None
 
         def observe(event: dict[str, Any]) -> None:
             if event["event"] == "resumed" and not (directory / _DEVICE_STATES).exists():
@@ -210,31 +196,23 @@ def run_prepared(
             watch(event)
 
         work = run_processes(
-            prepared,
-            directory,
-            per_process,
-            observe,
-            network,
-            server_options=arguments,
-            state=state,
+            prepared, directory, per_process, observe, network, server_options=options, state=state
         )
         summary = run_until_signal(work)
         _drop_large_states(prepared, directory, summary)
         return summary
     prepared.device_group()  # rejects `[attack] command` before anything is written
-    checkpoints = None
-    if checkpoint_options is not None:
-        checkpoints = Checkpoints(directory, prepared, checkpoint_options.every)
+    checkpoints = Checkpoints(directory, prepared, every) if every else None
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
-        ExitStack() as page_end,  # exits last, so that an interrupt stops the dashboard immediately
+        ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check_signals,
         Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
     ):
         if dashboard:
             page = Dashboard(_DASHBOARD_ADDRESS)
-            page_end.enter_context(page.served(directory))
+            dashboard_stack.enter_context(page.served(directory))
             watch({"event": "page", "url": page.url})
         summary = run_inprocess(
             prepared,
@@ -257,15 +235,13 @@ def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, A
         drop_sent_model(directory, summary["rounds"])
 
 
-def _print_setting(prepared: Prepared) -> None:
-    if description := prepared.describe_data():
-        print(f"data: {description}", flush=True)
-    if participants := describe_participants(prepared.experiment.devices):
-        print(f"devices: {participants}", flush=True)
-    for line in describe_filled_in(prepared.experiment):
+def _print_setup(prepared: Prepared) -> None:
+    experiment = prepared.experiment
+    texts = {"data": prepared.describe_data(), "devices": describe_participants(experiment.devices)}
+    lines = [f"{label}: {text}" for label, text in texts.items() if text]
+    privacy = [f"privacy: {line}" for line in prepared.describe_privacy()]
+    for line in (*lines, *describe_filled_in(experiment), *privacy):
         print(line, flush=True)
-    for line in prepared.describe_privacy():
-        print(f"privacy: {line}", flush=True)
 
 
 def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
@@ -281,9 +257,7 @@ def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
         lost.append("[attack]")
     hint = "to keep that state, start and resume the run with --engine inprocess"
     if has_large_device_states(prepared):
-        hint = (
-            "state this large is kept only for unfinished runs that resume with the same --engine"
-        )
+        hint = "large states are kept only for unfinished runs resumed with the same --engine"
     if lost and round < experiment.rounds:
         logger.warning(
             "resumed after %d rounds without the devices' %s state, so the model may differ from "

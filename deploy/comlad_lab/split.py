@@ -12,9 +12,7 @@ from numpy.typing import NDArray
 from comlad.config import load_references, read_fields, require, unknown, with_assignments
 from comlad.datasets import Arrays, SampleData, read_text
 from comlad.errors import ConfigError
-from comlad_lab.files import csv_text, write_file
-
-__all__ = ["split_data"]
+from comlad_deploy.files import csv_text, write_file
 
 _MAX_CLASSES = 20  # with more classes, their sample counts are not printed
 _LIBSVM = re.compile(
@@ -28,10 +26,6 @@ def split_data(
     """Write a held-out file and one file per device, and return a summary line for each.
 
     Tables become .csv files, text becomes .txt files, and other data becomes .npz files.
-
-    Args:
-        data: The source, as in `[problem] data`.
-        assignments: `key=value` strings with further data keys of [problem], such as `split`.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if _is_text(Path(data)):
@@ -77,8 +71,8 @@ def _split_text(
         raise unknown("key", key, ["held_out"])
     fraction = read_fields(SampleData, keys).held_out_fraction
     lines = "".join(read_text(data)).splitlines(keepends=True)
-    requirement = f"must be at most half of the text's {len(lines)} lines"
-    require(2 * devices <= len(lines), "--devices", devices, requirement)
+    limit, hint = len(lines) // 2, "each device needs at least two lines of text"
+    require(devices <= limit, "--devices", devices, f"must be at most {limit}", hint)
     texts = {"held-out": ""}
     for device in range(devices):
         part = lines[len(lines) * device // devices : len(lines) * (device + 1) // devices]

@@ -7,21 +7,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # rich is optional
     import rich.console
 
-__all__ = ["Table"]
-
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Headings and rows of text.
+    """Headings and rows of text."""
 
-    Args:
-        columns: The headings; line breaks in them apply to terminals only.
-        text_columns: The number of left-aligned columns; the remaining ones hold numbers.
-    """
-
-    columns: Sequence[str]
+    columns: Sequence[str]  # line breaks in these headings apply only to terminals
     rows: Sequence[Sequence[str]]
-    text_columns: int = 1
+    text_columns: int = 1  # the left-aligned columns; the remaining ones hold numbers
 
     def to_markdown(self) -> str:
         rows = [[cell.replace("|", "\\|") for cell in row] for row in self.rows]

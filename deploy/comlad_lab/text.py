@@ -10,17 +10,6 @@ from comlad.config import write_ids
 from comlad.privacy import SIMULATED
 from comlad.runs import BYTE_UNITS, Finding, printable
 
-__all__ = [
-    "describe_faults",
-    "describe_layers",
-    "describe_outcome",
-    "describe_scores",
-    "describe_summary",
-    "devices_in_a_round",
-    "readable_bytes",
-    "with_error",
-]
-
 _MAX_RECALLS = 10
 
 # The label and the text of each line.
@@ -94,8 +83,8 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         lines.append("  loss      not measured: the server has no test samples")
     metrics = summary.get("metrics", {}) | {"accuracy": summary.get("accuracy")}
     lines += describe_scores(metrics, summary.get("recall", {}))
-    if isinstance(most := summary["experiment"]["evaluation"]["samples"], int):
-        lines.append(f"  evaluated on at most {most:,} training and {most:,} held-out samples")
+    if isinstance(limit := summary["experiment"]["evaluation"]["samples"], int):
+        lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
     for key, describe in _SECTIONS.items():
         for label, text in describe(summary) if summary.get(key) else ():
             lines.append(f"  {label:9} {text}")
@@ -103,14 +92,12 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
 
 
 def _hosts(summary: Mapping[str, Any]) -> Rows:
-    unlike = summary["unlike"]
-    for build in dict.fromkeys(unlike.values()):
-        ids = sorted(int(device) for device in unlike if unlike[device] == build)
+    builds = summary["unlike"]
+    for build in dict.fromkeys(builds.values()):
+        ids = sorted(int(device) for device in builds if builds[device] == build)
         who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
-        yield (
-            "hosts",
-            f"{who}: floating-point results differ from the server's ({printable(build)})",
-        )
+        text = f"floating-point results differ from the server's ({printable(build)})"
+        yield "hosts", f"{who}: {text}"
 
 
 def _privacy(summary: Mapping[str, Any]) -> Rows:
@@ -185,7 +172,7 @@ def describe_layers(layers: Mapping[str, int]) -> str:
 def describe_faults(faults: Mapping[str, Any]) -> str:
     return (
         f"{faults['missing']} replies missing, {faults['rejected']} rejected, "
-        f"{faults['stray']} unexpected; {faults['strangers']} connections rejected"
+        f"{faults['stray']} stray; {faults['strangers']} connections rejected"
     )
 
 

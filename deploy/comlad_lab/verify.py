@@ -26,8 +26,6 @@ from comlad_server.audit_files import (
     unchained,
 )
 
-__all__ = ["VerificationError", "verify"]
-
 
 class VerificationError(ComladError):
     """A file of a run was modified, or its evidence does not support the record."""
@@ -70,8 +68,8 @@ def _check_chain(file: Path) -> str:
             if not round and b'"chain"' not in line and b'"audited"' not in line:
                 message = f"the run in {file.parent} has no [audit], so there is nothing to verify"
                 raise ConfigError(message, key="audit", code="missing")
-            right, link = chained(unchained(line)[0], link)
-            _require(line == right, f"{file}: the line of round {round} was changed")
+            expected, link = chained(unchained(line)[0], link)
+            _require(line == expected, f"{file}: the line of round {round} was changed")
     return link.decode()
 
 
@@ -123,15 +121,14 @@ def _check_findings(
                 found = array_digest(case.assignment.model).hex(), case.sent.digest()
                 recorded = audit.model_sha256, audit.replies_sha256[finding.device]
                 _require(found == recorded, f"the evidence differs from the record: {sentence}")
-                out = participation[round - 1].excluded if round else ()
-                _require(
-                    _is_planned(case, prepared, out), f"the evidence has the wrong task: {sentence}"
-                )
+                excluded = participation[round - 1].excluded if round else ()
+                is_planned = _is_planned(case, prepared, excluded)
+                _require(is_planned, f"the evidence has the wrong task: {sentence}")
             if not case.has_committed_states():  # the record lacks the state that the device sent
                 yield f"cannot be checked: {sentence}"
                 continue
             is_wrong = bool(verifier.verify(case, scale).reason)
-            _require(is_wrong, f"not confirmed, as the update recomputes correctly: {sentence}")
+            _require(is_wrong, f"not confirmed, because the update is correct: {sentence}")
             yield f"confirmed: {sentence}"
     for finding in written:  # from rounds after the checkpoint at which the run ended
         sentence = printable(finding.sentence)
@@ -139,13 +136,13 @@ def _check_findings(
         yield f"after the last recorded round: {sentence}"
 
 
-def _is_planned(case: Case, prepared: Prepared, out: Collection[int]) -> bool:
+def _is_planned(case: Case, prepared: Prepared, excluded: Collection[int]) -> bool:
     """Return True if the evidence has the task and the mask that the seed determines."""
     stated, coding = case.assignment, prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
     plan = plan_round(prepared.method, ServerState(stated.round, stated.model, sent=sent))
     if reassigns_subsets(prepared.experiment):
-        plan = reassigned(plan, out, prepared.data.copies)
+        plan = reassigned(plan, excluded, prepared.data.copies)
     own = plan.assignment_for([case.device])
     return (
         stated.plan_id == own.plan_id
@@ -176,14 +173,14 @@ def _check_rounds(
         session = Session(prepared)
         drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
         text = "the stored updates reproduce all models bit for bit; "
-        replies, wrong = _repeat_server(directory, session, participation, set(drawn))
+        replies, wrong = _replay_server(directory, session, participation, set(drawn))
         text += f"recomputed {replies:,} updates from {len(drawn):,} rounds: "
         text += f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
     _require(model_sha256(session.state.model) == model, "the replay ends with a different model")
     return f"rounds: {text}"
 
 
-def _repeat_server(
+def _replay_server(
     directory: Path,
     session: Session,
     participation: Sequence[Participation],

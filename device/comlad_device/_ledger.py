@@ -41,7 +41,7 @@ class Entry:
         clip: The clipping norm C.
         records: The number of records m, summed over the devices of the process.
         rounds: The number of noisy sums that each record has contributed to.
-        finished: Whether the server has ended the run. Devices may rejoin an unfinished run.
+        finished: True if the server has ended the run. Devices may rejoin an unfinished run.
     """
 
     run: str
@@ -70,10 +70,8 @@ class Ledger:
 
     The constructor and all methods that write raise ConfigError if the file is unusable.
 
-    Args:
-        path: The file, which is created if necessary.
-        max_epsilon: The total budget for all runs.
-        delta: The δ of the budget. The experiment's δ is ignored, because the server chooses it.
+    `max_epsilon` and `delta` are the budget for all runs. The experiment's δ is ignored, because
+    the server chooses it.
     """
 
     def __init__(self, path: Path, max_epsilon: float, delta: float) -> None:

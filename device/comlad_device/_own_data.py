@@ -28,12 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class OwnData:
-    """The local data of the devices in this process.
-
-    Args:
-        source: The value of --data.
-        attack: The devices' attack, if any. An omniscient attack needs every device's data.
-        reports: Whether the devices hold out samples for --report.
+    """The local data of the devices in this process; `source` is the value of --data.
 
     Attributes:
         arrays: The training data; empty if the server sends it.

@@ -22,13 +22,9 @@ class Reporter:
     def __init__(self, welcome: Welcome, held_out: Mapping[int, Arrays]) -> None:
         problem = welcome.problem
         assert is_on_devices(problem)
-        samples = [held_out[device] for device in welcome.devices]
-        self._objectives = [
-            welcome.problem.objective(
-                evaluation_data(problem, described_encoding(problem), of_device, 1)
-            )
-            for of_device in samples
-        ]
+        encoding = described_encoding(problem)
+        data = (evaluation_data(problem, encoding, held_out[i], 1) for i in welcome.devices)
+        self._objectives = [welcome.problem.objective(each) for each in data]
         self._every = welcome.evaluation_every
         self._evaluation: asyncio.Task[bytes] | None = None
 

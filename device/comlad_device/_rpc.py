@@ -137,9 +137,7 @@ async def fetch_estimator_state(
         server_state = decode_estimator_state(data, width, group.method.dtype)
         return estimator.recover(server_state, assignment.model)
     except KeyError as error:
-        raise MessageError(
-            f"the estimator state lacks the vector {error}", code="missing"
-        ) from error
+        raise MessageError(f"the estimator state has no vector {error}", code="missing") from error
 
 
 async def _fetch(

@@ -49,7 +49,7 @@ class StateFiles:
             fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             self.close()
-            message = f"another process keeps these devices' state in {parent}; change --state"
+            message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error
         self._vectors: dict[str, NDArray[Any]] = {}  # by file name
         self._names: dict[int, str] = {}  # file names, by id() of the vector
@@ -137,5 +137,5 @@ class StateFiles:
 
 
 def warn_of_no_state(error: Exception) -> None:
-    """Warn that the state is kept only in memory."""
-    logger.warning("a restart would lose the devices' state (%s); see --state", error)
+    message = "cannot save the devices' state (%s), so a restart would lose it; see --state"
+    logger.warning(message, error)

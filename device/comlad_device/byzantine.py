@@ -14,8 +14,6 @@ from comlad_device.cli import device_parser, honest_client, run_program
 if TYPE_CHECKING:
     from comlad_device._client import Client
 
-__all__ = ["main"]
-
 
 def main(arguments: list[str] | None = None) -> None:
     """Run Byzantine devices. See `run_program` for the exit statuses."""
@@ -55,7 +53,7 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, S
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defence.")
+    parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defense.")
     parser.add_argument(
         "--experiment",
         type=Path,
@@ -74,8 +72,8 @@ def _parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="set an attack parameter; may be repeated. With --experiment, also use "
-        "TABLE.KEY=VALUE to repeat the server's --set options",
+        help="set an attack parameter; may be repeated. With --experiment, pass the server's "
+        "--set TABLE.KEY=VALUE options here too",
     )
     return parser
 

@@ -35,8 +35,6 @@ from comlad_device._ledger import Ledger
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
 
-__all__ = ["device_parser", "honest_client", "main", "run_program"]
-
 logger = logging.getLogger(__name__)
 
 
@@ -65,10 +63,10 @@ def main(arguments: list[str] | None = None) -> None:
     add("--delta", type=float, default=1e-5, metavar="D", help=text)
     text = "allow --data in a run whose noise is derived from the seed, which provides no privacy"
     add("--simulate-privacy", action="store_true", help=text)
-    run_program("comlad-device", parser.parse_args(arguments), _client_with_own_data)
+    run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)
 
 
-def _client_with_own_data(options: argparse.Namespace) -> "Client":
+def _client_with_privacy(options: argparse.Namespace) -> "Client":
     client = honest_client(options)
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
@@ -119,8 +117,8 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     add(
         "--state",
         metavar="DIR",
-        help="directory for saving device state across restarts, or 'none' (default: with a "
-        "[local] optimizer, ~/.local/state/comlad until the run ends)",
+        help="directory for saving device state across restarts, or 'none'; by default, runs "
+        "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end",
     )
     text = "exit if the server is unreachable for this long (default: keep trying)"
     add("--connect-timeout", type=float, metavar="SECONDS", help=text)
@@ -138,29 +136,32 @@ def honest_client(options: argparse.Namespace) -> "Client":
     if (timeout := options.connect_timeout) is not None:
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
-    keys = None
-    if options.keys is not None:
-        if options.insecure:
-            message = "--insecure cannot be combined with --keys"
-            raise ConfigError(message, key="--insecure", code="conflict")
-        keys = read_keys(
-            options.keys, PeerIdentity.of_devices(devices) if devices else None
-        ).directory
-    elif not devices:
+    if options.keys is None and not devices:
         raise ConfigError("--device is required without --keys", key="--device", code="missing")
-    elif not options.insecure and not is_loopback(options.server):
-        message = f"{options.server} is remote: pass --keys DIR, or --insecure on a trusted network"
-        raise ConfigError(message, key="--keys", code="missing")
+    identity = PeerIdentity.of_devices(devices) if devices else None
     return Client(
         options.server,
         devices,
-        keys=keys,
+        keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
         connect_timeout_s=options.connect_timeout,
         code=tuple(options.code),
         data=options.data,
         keepalive_s=options.keepalive,
         state=None if options.state == "none" else Path(options.state) if options.state else "auto",
     )
+
+
+def key_directory(
+    server: str, keys: Path | None, identity: PeerIdentity | None, *, insecure: bool
+) -> Path | None:
+    """Check --keys and --insecure, and return the directory of the TLS keys, if any."""
+    if keys is not None and insecure:
+        message = "--insecure cannot be combined with --keys"
+        raise ConfigError(message, key="--insecure", code="conflict")
+    if keys is None and not insecure and not is_loopback(server):
+        message = f"{server} is remote; pass --keys DIR, or --insecure on a trusted network"
+        raise ConfigError(message, key="--keys", code="missing")
+    return None if keys is None else read_keys(keys, identity).directory
 
 
 def run_program(

@@ -24,8 +24,6 @@ from comlad.process.grpc_settings import KEEPALIVE_S
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
 from comlad_device._proxy import proxy_for
 
-__all__ = ["Connector", "NoServerError", "ServerRefusedError", "is_transient"]
-
 logger = logging.getLogger(__name__)
 
 # The backoff range. Jitter multiplies each pause by 1 to 2, so devices do not retry in lockstep.
@@ -62,10 +60,8 @@ class Connector:
     """Opens successive channels to a server. The caller reports the outcome of each one.
 
     Args:
-        server: HOST:PORT.
         keys: The directory with the TLS keys; None disables TLS.
-        connect_timeout_s: How long to keep trying after startup or a disconnect; None: forever.
-        keepalive_s: The interval between pings on an idle connection.
+        connect_timeout_s: How long to keep trying to connect (default: forever).
     """
 
     def __init__(

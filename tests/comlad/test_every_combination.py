@@ -9,8 +9,7 @@ import pytest
 from comlad.attacks import ATTACKS
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.session import simulate
-from comlad_lab.study import read_study
-from comlad_lab.study.shipped import study_file
+from comlad_lab.study import read_study, study_file
 
 ROBUSTNESS = read_study(study_file("robustness"), ["rounds=2", "coding.load=3"])
 SPARSE = {"compressor": {"kind": "random-sparsification", "keep": 0.3}}

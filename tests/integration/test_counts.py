@@ -61,6 +61,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
     views = (server.out / "page.html").read_text().partition('id="views">')[2].partition("<")[0]
     statuses = watched, live_page, json.loads(views)[0]["status"]
     with patch("comlad_lab.view.track.open_tracker") as tracker:
+        tracker().__enter__.return_value = "", tracker().log
         track_run(server.out, "mlflow", lambda _: True)
     logged = [call.args[1] for call in tracker().log.call_args_list]
     for kind, counts in EXPECTED.items():

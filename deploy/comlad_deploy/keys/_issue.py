@@ -5,11 +5,11 @@ expire before a new certificate, it is renewed with the same private key.
 """
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -23,21 +23,21 @@ from comlad.config import (
     require,
 )
 from comlad.errors import ConfigError
-from comlad_deploy.files import write_bytes
+from comlad_deploy.files import write_key_file, writing
 from comlad_deploy.keys._revocation import (
     RevokedKey,
     copy_to_server,
+    list_revoked_keys,
     load_revocations,
-    revoke,
-    revoked_keys,
+    revoke_keys,
     save_replaced,
 )
 from comlad_deploy.keys._x509 import (
     Authority,
     issue_authority,
     issue_certificate,
+    load_authority,
     load_certificate,
-    load_key,
     to_pem,
 )
 from comlad_server.certificates import check_keys
@@ -55,6 +55,19 @@ class IssuedKey:
     new: bool  # False if the key already existed
 
 
+def manage_keys(
+    directory: Path, devices: int | None, revoke: str | None, as_json: bool, **options: Any
+) -> str:
+    """Run `comlad keys`: revoke keys, create the missing ones, and describe the result."""
+    if revoke is not None:
+        revoke_keys(directory, revoke)
+    elif devices is None:
+        message = "pass --devices N to create certificates, or --revoke to revoke some"
+        raise ConfigError(message, key="--devices", code="missing")
+    issued = [] if devices is None else make_keys(directory, devices, **options)
+    return (_as_json if as_json else _describe)(directory, issued, list_revoked_keys(directory))
+
+
 def make_keys(
     directory: Path,
     devices: int,
@@ -68,14 +81,13 @@ def make_keys(
 
     Args:
         groups: Ranges of device IDs, such as "0-3", that share a host and a key.
-        days: The validity period of new certificates.
         renew: Also replace existing keys and certificates, except the CA's.
         now: The start of the validity period (default: the current time).
     """
     require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
     identities = _identities(devices, groups)
     now, validity = now or datetime.now(UTC), timedelta(days=days)
-    with _writing_to(directory):
+    with writing(directory, "DIR"):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         authority = _authority(directory, now, validity)
         revoked = load_revocations(directory, authority, now).dates
@@ -89,37 +101,13 @@ def make_keys(
     return keys
 
 
-def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> None:
-    """Revoke every key of the given members, such as "3,5-7,watcher".
-
-    A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
-    """
-    with _writing_to(directory):
-        revoke(directory, _load_authority(directory), members, now or datetime.now(UTC))
-
-
-def list_revoked_keys(directory: Path) -> list[RevokedKey]:
-    """List the revoked keys that have not expired yet, oldest revocation first."""
-    now = datetime.now(UTC)
-    revocations = load_revocations(directory, _load_authority(directory), now)
-    return revoked_keys(directory, revocations, now)
-
-
-@contextmanager
-def _writing_to(directory: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"cannot write to {directory} ({error})", code="unwritable") from error
-
-
 def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
     require(1 <= devices <= 10**5, "--devices", devices, "must be from 1 to 100000")
     ungrouped = set(range(devices))
     hosts: list[tuple[int, ...]] = []
     for group in groups:
         ids = parse_ids("--group", group)
-        requirement = f"must contain only ungrouped devices from 0 to {devices - 1}"
+        requirement = f"must list devices from 0 to {devices - 1} that are in no other group"
         require(ungrouped.issuperset(ids), "--group", group, requirement)
         ungrouped.difference_update(ids)
         hosts.append(ids)
@@ -131,24 +119,16 @@ def _authority(directory: Path, now: datetime, validity: timedelta) -> Authority
     """Load the CA, or create one if the directory has no keys yet."""
     file, key_file = directory / "ca.pem", directory / "ca.key"
     if file.exists() or key_file.exists():
-        authority = _load_authority(directory)
+        authority = load_authority(directory)
         if authority.certificate.not_valid_after_utc >= now + validity:
             return authority
         key = authority.key
     else:
         _check_empty(directory)
         key = ec.generate_private_key(ec.SECP256R1())
-        write_bytes(key_file, to_pem(key), 0o600)
+        write_key_file(key_file, to_pem(key), 0o600)
     authority = Authority(key, issue_authority(key, now, timedelta(days=_AUTHORITY_DAYS)))
-    write_bytes(file, to_pem(authority.certificate), 0o644)
-    return authority
-
-
-def _load_authority(directory: Path) -> Authority:
-    file, key_file = directory / "ca.pem", directory / "ca.key"
-    authority = Authority(load_key(key_file), load_certificate(file))
-    if authority.certificate.public_key() != authority.key.public_key():
-        raise ConfigError(f"{key_file} is not the private key of {file}", code="mismatch")
+    write_key_file(file, to_pem(authority.certificate))
     return authority
 
 
@@ -171,25 +151,25 @@ def _make_key(
     renew: bool,
 ) -> IssuedKey:
     directory.mkdir(mode=0o700, exist_ok=True)
-    write_bytes(directory / "ca.pem", to_pem(authority.certificate), 0o644)
+    write_key_file(directory / "ca.pem", to_pem(authority.certificate))
     file, key_file = directory / "cert.pem", directory / "key.pem"
     if file.exists() != key_file.exists() and not renew:
         missing, present = (key_file, file) if file.exists() else (file, key_file)
-        message = f"{missing} is missing but {present.name} exists; use --renew to replace both"
+        message = f"{missing} is missing, but {present.name} exists; use --renew to replace both"
         raise ConfigError(message, code="unreadable")
     if new := renew or not file.exists():
         if file.exists():
             save_replaced(directory.parent, file)
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = issue_certificate(authority, key.public_key(), identity, now, validity)
-        write_bytes(key_file, to_pem(key), 0o600)
-        write_bytes(file, to_pem(certificate), 0o644)
+        write_key_file(key_file, to_pem(key), 0o600)
+        write_key_file(file, to_pem(certificate))
     else:
         certificate = check_keys(read_keys(directory), identity)
     return IssuedKey(identity, directory, certificate.not_valid_after_utc, new)
 
 
-def describe_keys(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
+def _describe(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
     """Describe the issued and revoked keys, and tell the user which files to copy."""
     paragraphs = []
     if keys:
@@ -198,7 +178,7 @@ def describe_keys(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[
     if revoked:
         lines = [
             f"revoked on {key.since:%Y-%m-%d}: the key of {key.identity}"
-            + ", for all of its devices" * (key.identity.count > 1)
+            + ", which they share" * (key.identity.count > 1)
             for key in revoked
         ]
         lines.append(f"Copy {directory / 'server' / 'crl.pem'} to the server's key directory.")
@@ -218,8 +198,7 @@ def _status(key: IssuedKey) -> str:
     return f"{origin}, valid until {date}"
 
 
-def keys_as_json(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
-    """Describe the issued and revoked keys as a JSON object."""
+def _as_json(directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> str:
     entries = [
         {
             "name": key.identity.uri,

@@ -7,18 +7,19 @@ that revoking a member also revokes its earlier keys.
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography import x509
 
 from comlad.config import SERVER, WATCHER, PeerIdentity, key_directories, parse_ids, unreadable
 from comlad.errors import ConfigError
-from comlad_deploy.files import write_bytes
+from comlad_deploy.files import write_key_file, writing
 from comlad_deploy.keys._x509 import (
     Authority,
     identity_of,
     issue_revocation_list,
+    load_authority,
     load_certificate,
     to_pem,
 )
@@ -36,8 +37,12 @@ class RevokedKey:
     expires: datetime
 
 
-def revoke(directory: Path, authority: Authority, members: str, now: datetime) -> None:
-    """Revoke every key of the given members, such as "3,5-7,watcher"."""
+def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> None:
+    """Revoke every key of the given members, such as "3,5-7,watcher".
+
+    A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
+    """
+    authority, now = load_authority(directory), now or datetime.now(UTC)
     wanted, found = _parse_members(members), []
     without_key = set(wanted)
     for certificate in _issued(directory):
@@ -49,7 +54,8 @@ def revoke(directory: Path, authority: Authority, members: str, now: datetime) -
         names = ", ".join(sorted(map(str, without_key))[:10])
         message = f"cannot revoke {members}: {directory} contains no key for {names}"
         raise ConfigError(message, key="--revoke", code="missing")
-    _extend(directory, authority, load_revocations(directory, authority, now), found, now)
+    with writing(directory, "DIR"):
+        _extend(directory, authority, load_revocations(directory, authority, now), found, now)
 
 
 def load_revocations(directory: Path, authority: Authority, now: datetime) -> RevocationList:
@@ -65,7 +71,7 @@ def copy_to_server(directory: Path) -> None:
     """Copy the revocation list to the server's key directory."""
     server = directory / SERVER.directory
     if server.exists():
-        write_bytes(server / _FILE, (directory / _FILE).read_bytes(), 0o644)
+        write_key_file(server / _FILE, (directory / _FILE).read_bytes())
 
 
 def _extend(
@@ -83,7 +89,7 @@ def _write(
     directory: Path, authority: Authority, revocations: RevocationList, now: datetime
 ) -> None:
     data = to_pem(issue_revocation_list(authority, revocations, now))
-    write_bytes(directory / _FILE, data, 0o644)
+    write_key_file(directory / _FILE, data)
     copy_to_server(directory)
 
 
@@ -102,9 +108,10 @@ def _parse_members(members: str) -> set[PeerIdentity]:
     return devices | {WATCHER} if WATCHER.role in names else devices
 
 
-def revoked_keys(directory: Path, revocations: RevocationList, now: datetime) -> list[RevokedKey]:
+def list_revoked_keys(directory: Path) -> list[RevokedKey]:
     """List the revoked keys that have not expired yet, oldest revocation first."""
-    dates = revocations.dates
+    now = datetime.now(UTC)
+    dates = load_revocations(directory, load_authority(directory), now).dates
     keys = {
         each.serial_number: RevokedKey(
             identity_of(each), dates[each.serial_number], each.not_valid_after_utc

@@ -5,14 +5,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    load_pem_private_key,
-)
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
@@ -104,9 +98,18 @@ def to_pem(
     item: x509.Certificate | x509.CertificateRevocationList | ec.EllipticCurvePrivateKey,
 ) -> bytes:
     """Encode as PEM. Private keys are not encrypted."""
+    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     if isinstance(item, ec.EllipticCurvePrivateKey):
-        return item.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return item.public_bytes(Encoding.PEM)
+        return item.private_bytes(pem, pkcs8, serialization.NoEncryption())
+    return item.public_bytes(pem)
+
+
+def load_authority(directory: Path) -> Authority:
+    file, key_file = directory / "ca.pem", directory / "ca.key"
+    authority = Authority(load_key(key_file), load_certificate(file))
+    if authority.certificate.public_key() != authority.key.public_key():
+        raise ConfigError(f"{key_file} is not the private key of {file}", code="mismatch")
+    return authority
 
 
 def load_certificate(path: Path) -> x509.Certificate:
@@ -118,13 +121,11 @@ def load_certificate(path: Path) -> x509.Certificate:
 
 def load_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
-        key = load_pem_private_key(path.read_bytes(), None)
+        key = serialization.load_pem_private_key(path.read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
         raise unreadable(path, error) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(
-            f"{path} is not an elliptic-curve key from comlad keys", code="wrong-type"
-        )
+        raise ConfigError(f"{path} is not an elliptic-curve private key", code="wrong-type")
     return key
 
 

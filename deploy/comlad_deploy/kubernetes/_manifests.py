@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 from comlad.config import require, write_ids
 from comlad.datasets import is_on_devices
@@ -14,8 +15,8 @@ from comlad.engine import process_groups
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
-from comlad_deploy.files import write_bytes, write_text
-from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles
+from comlad_deploy.files import write_file
+from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles, sized_experiment
 from comlad_deploy.templates import TEMPLATES, Values, render
 
 _CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", "readOnly": True}}
@@ -26,8 +27,6 @@ class Deployment:
     """An experiment and the settings for running it in a Kubernetes cluster.
 
     Args:
-        namespace: The Kubernetes namespace, which holds one run at a time.
-        image: The container image (default: comlad:VERSION).
         data: The path of each device's local data on the volume, with {device} for its ID.
         files: Additional files that the experiment needs, such as imported modules.
     """
@@ -47,17 +46,29 @@ class Deployment:
             if self.data is not None:
                 message = '--data requires an experiment with [problem] data = "devices"'
                 raise ConfigError(message, key="--data", code="conflict")
-        elif "{device}" not in self.own_entry:
+        elif "{device}" not in self.data_entry:
             message = (
-                "--data must start with a separate file or directory for each device, such as "
+                "the first component of the --data path must contain {device}, as in "
                 "'device-{device}.csv' or 'site-{device}/samples.csv'"
             )
             raise ConfigError(message, key="--data")
 
     @property
-    def own_entry(self) -> str:
+    def data_entry(self) -> str:
         """The top-level file or directory on the volume that holds a device's local data."""
         return re.split("[/:]", self.data or "")[0]
+
+
+def write_kubernetes(
+    experiment: Path | None,
+    devices: int | None,
+    byzantine: int | None,
+    assignments: Sequence[str],
+    out: Path,
+    **options: Any,
+) -> str:
+    sized = sized_experiment(experiment, devices, byzantine, assignments)
+    return write_manifests(Deployment(sized, **options), out)
 
 
 def write_manifests(deployment: Deployment, out: Path) -> str:
@@ -87,10 +98,9 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
         documents = [values]
         if path.name == "devices.yaml":
             documents = [values | _job(deployment, files, *job) for job in jobs.items()]
-        write_text(out / path.name, "---\n".join(f"{render(path, each)}\n" for each in documents))
-    (out / "files").mkdir(exist_ok=True)
+        write_file(out / path.name, "---\n".join(f"{render(path, each)}\n" for each in documents))
     for name, contents in files.copied.items():
-        write_bytes(out / "files" / name, contents, 0o644)
+        write_file(out / "files" / name, contents)
     return _describe(deployment, files, byzantine, out)
 
 
@@ -110,7 +120,7 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
         mounts.append({**own, "readOnly": True})
         volumes.append({"name": "own", "emptyDir": {}})
         init_mounts = [own, {"name": "data", "mountPath": VOLUME, "readOnly": True}]
-        parts = f"{VOLUME}/{deployment.own_entry}".split("{device}")
+        parts = f"{VOLUME}/{deployment.data_entry}".split("{device}")
         own_data = ["${device}".join(map(shlex.quote, parts))]
     return {
         "job": f"comlad-{name}",
@@ -151,6 +161,6 @@ def _describe(deployment: Deployment, files: PodFiles, byzantine: Sequence[int],
         f"  kubectl apply -f {directory}/namespace.yaml",
         f"  sh {directory}/secrets.sh keys | kubectl apply --server-side -f -",
     ]
-    if needed := ", ".join(filter(None, [*sorted(files.on_volume), deployment.own_entry])):
+    if needed := ", ".join(filter(None, [*sorted(files.on_volume), deployment.data_entry])):
         lines.append(f"  kubectl apply -f {directory}/data.yaml  # then upload {needed}")
     return "\n".join([*lines, f"  kubectl apply --server-side -k {directory}"])

@@ -34,7 +34,7 @@ def sized_experiment(
     if byzantine is not None:
         sizes.append(f"devices.byzantine={byzantine}")
     experiment = read_experiment_file(file, [*sizes, *assignments])
-    count, hint = experiment.devices.count, "more keys do not fit into a Kubernetes Secret"
+    count, hint = experiment.devices.count, "a Kubernetes Secret cannot hold more keys"
     require(count <= _MAX_DEVICES, "--devices", count, f"must be at most {_MAX_DEVICES}", hint)
     return experiment
 
@@ -47,12 +47,12 @@ class PodFiles:
         on_volume: The paths of the files on the data volume, relative to `VOLUME`.
     """
 
-    def __init__(self, experiment: Experiment, others: Sequence[Path]) -> None:
+    def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
         self.copied: dict[str, bytes] = {}
         self.on_volume: set[str] = set()
         tables = self._relocated(write_experiment(experiment))
         self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
-        for path in others:
+        for path in extra:
             self._copy(path)
 
     def _relocated(self, value: Any) -> Any:
@@ -74,12 +74,11 @@ class PodFiles:
     def _copy(self, path: Path) -> str:
         """Add a file to the ConfigMap, and return its path relative to experiment.toml."""
         if not re.fullmatch(r"[\w.-]+", path.name, re.ASCII):
-            raise ConfigError(
-                f"rename {path}: a ConfigMap allows only A-Z, a-z, 0-9, '.', '-', '_'"
-            )
-        others = sum(len(data) for name, data in self.copied.items() if name != path.name)
+            message = f"rename {path}: names in a ConfigMap allow only A-Z, a-z, 0-9, ., - and _"
+            raise ConfigError(message)
+        used = sum(len(data) for name, data in self.copied.items() if name != path.name)
         try:
-            if path.is_dir() or others + path.stat().st_size > _MAX_BYTES:
+            if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
                 raise ConfigError(
                     f"{path} does not fit into a ConfigMap (1 MB in total); upload it to the data "
                     f"volume and refer to it as {VOLUME}/{path.name} (see docs/kubernetes.md)"

@@ -17,7 +17,6 @@ from comlad.experiment import (
     prepare,
     read_experiment,
     read_experiment_file,
-    run_warnings,
     with_device_data,
 )
 from comlad.process.threads import restoring_torch_threads
@@ -27,7 +26,7 @@ from comlad_lab.api._plain_tables import assignments, plain
 from comlad_lab.commands import require_packages
 from comlad_lab.histogram import count_classes
 from comlad_lab.progress import progress as shown_progress
-from comlad_lab.run import CheckpointOptions, Engine, run_prepared
+from comlad_lab.run import NO_CHECKPOINTS, CheckpointOptions, Engine, check_and_warn, run_prepared
 from comlad_server.checkpoints import with_checkpoint_scales
 
 logger = logging.getLogger(__name__)
@@ -60,7 +59,7 @@ def run(
     progress: bool = True,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
 ) -> FinishedRun:
-    """Run an experiment. The model is identical to the one that `comlad run` produces.
+    """Run an experiment. It produces the same model as `comlad run`.
 
     Args:
         experiment: A file, or its tables as a dict. Components may be objects, such as `Krum()`.
@@ -78,13 +77,11 @@ def run(
     Raises:
         ConfigError: The experiment or an argument is invalid.
         RoundError: The run diverged, a round had too few replies, or no round made a step.
-        ComladError: A process failed, including for any of the reasons above.
+        ComladError: With engine="processes", a process failed for any reason.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
     if resume and out is None:
-        raise ConfigError(
-            "resume=True requires out, the run's directory", key="out", code="missing"
-        )
+        raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
     is_local = engine == "inprocess"
@@ -100,11 +97,9 @@ def run(
         prepared = with_checkpoint_scales(Path(out), prepared, None)
     if data is not None:
         prepared = with_device_data(prepared, data)
-    prepared.check_device_data()
+    check_and_warn(prepared)
     for line in describe_filled_in(prepared.experiment) if progress else ():
         print(line, file=sys.stderr)
-    for warning in (*run_warnings(prepared), *prepared.check_weights()):
-        logger.warning("%s", warning)
     with (
         TemporaryDirectory(prefix="comlad-") as scratch,
         shown_progress(prepared.experiment.name, prepared.experiment.rounds, not progress) as show,
@@ -116,15 +111,9 @@ def run(
                 on_round(event["round"] + 1, metrics)
 
         directory = Path(scratch if out is None else out)
-        checkpoints = None if out is None else CheckpointOptions(resume=resume)
+        options = NO_CHECKPOINTS if out is None else CheckpointOptions(resume=resume)
         run_prepared(
-            prepared,
-            directory,
-            engine,
-            1,
-            watch,
-            checkpoint_options=checkpoints,
-            overwrite=overwrite,
+            prepared, directory, engine, 1, watch, checkpoint_options=options, overwrite=overwrite
         )
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
@@ -164,8 +153,7 @@ def study(
         RoundError: Every run failed.
     """
     require_packages("matplotlib", "rich", "scipy")
-    from comlad_lab.study import Changes, Report, RunOptions, complete_study
-    from comlad_lab.study.shipped import find_study
+    from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
     source = plain(study, False) if isinstance(study, Mapping) else find_study(Path(study))
     read = Changes(assignments(changes, False), seeds, pdf=pdf).read_checked(source)

@@ -57,10 +57,8 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
     name = key.rpartition(".")[2]
     registry = REGISTRIES.get("preaggregators" if name == "before" else f"{name}s")
     if registry is None:
-        requirement = "must be a number, string, list or dict"
-        raise invalid(
-            key, component, requirement, 'pass a function as "./FILE.py:NAME"', code="wrong-type"
-        )
+        hint = 'pass a function as "./FILE.py:NAME"'
+        raise invalid(key, component, "must be a TOML-compatible value", hint, code="wrong-type")
     if isinstance(component, type) or not is_dataclass(component):
         raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
     registry.admit(component)

@@ -21,7 +21,7 @@ class Command:
     Args:
         function: "MODULE:NAME". It is imported on use, so that other commands start quickly. If it
             returns a string or an iterator of lines, they are printed.
-        packages: The modules of the `lab` extra that the function requires.
+        packages: The optional modules that the function requires.
     """
 
     name: str
@@ -65,7 +65,7 @@ def require_packages(*modules: str) -> None:
     """Raise ConfigError unless these modules of the `lab` extra are installed."""
     packages = {"sklearn": "scikit-learn"}
     if missing := [packages.get(name, name) for name in modules if find_spec(name) is None]:
-        message = f"this requires {' and '.join(missing)}; install with: pip install 'comlad[lab]'"
+        message = f"missing packages: {', '.join(missing)}; run pip install 'comlad[lab]'"
         raise ConfigError(message, code="not-installed")
 
 

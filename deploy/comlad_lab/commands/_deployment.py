@@ -1,21 +1,18 @@
 """The commands that prepare a multi-host deployment: keys, compose, kubernetes and split."""
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from comlad.errors import ConfigError
 from comlad_lab.commands._command import JSON, Command, flag, option
 
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
 
 KEYS = Command(
     "keys",
-    f"{__name__}:manage_keys",
+    "comlad_deploy.keys:manage_keys",
     "create or revoke mTLS certificates",
     "Create a certificate authority, and a key and certificate for the server, each device and the "
-    "watcher. Each gets its own directory, which you copy to its host. Running the command again "
-    "creates only the missing certificates.",
+    "watcher (comlad watch). Each gets its own directory, which you copy to its host. Running the "
+    "command again creates only the missing certificates.",
     [
         option("directory", "DIR", "directory for the certificates", type=Path),
         option("--devices", "N", "number of devices; required to create certificates", type=int),
@@ -23,6 +20,7 @@ KEYS = Command(
             "--group",
             "I-J",
             "devices that share a certificate, such as 0-4; may be repeated",
+            dest="groups",
             action="append",
         ),
         option("--days", "D", "days until the certificates expire", type=int, default=365),
@@ -39,7 +37,7 @@ KEYS = Command(
 
 COMPOSE = Command(
     "compose",
-    f"{__name__}:write_compose",
+    "comlad_deploy.compose:write_compose",
     "write a Docker Compose file for a server and N devices",
     "Write a Docker Compose file with containers for the server, the devices, certificate creation "
     "and the report. Use it together with the other files in deploy/compose.",
@@ -52,12 +50,12 @@ COMPOSE = Command(
 
 KUBERNETES = Command(
     "kubernetes",
-    f"{__name__}:write_kubernetes",
+    "comlad_deploy.kubernetes:write_kubernetes",
     "write Kubernetes manifests for a server and N devices",
     "Write a directory with the experiment, its files, and manifests for a server and one pod per "
     "device. Prints the commands that start the run.",
     [
-        option("--devices", "N", "override the number of devices; scales the quorum", type=int),
+        option("--devices", "N", "override the device count; the quorum scales with it", type=int),
         option("--byzantine", "B", "override the number of Byzantine devices", type=int),
         option("--experiment", "FILE", "experiment file (default: Com-LAD on digits)", type=Path),
         option("--set", "TABLE.KEY=VALUE", "override a setting; may be repeated", action="append"),
@@ -83,14 +81,12 @@ SPLIT = Command(
     'Write one file per device and a held-out file for the server, for use with data = "devices". '
     "By default the split is non-IID (split=dirichlet, alpha=0.5). Prints the class counts.",
     [
-        option(
-            "data", None, "a dataset as in [problem] data, such as breast-cancer or a .csv file"
-        ),
+        option("data", "DATA", "a dataset name such as breast-cancer, or a file such as data.csv"),
         _DEVICES,
         option(
             "--set",
             "KEY=VALUE",
-            "set a data key of [problem], such as label, held_out, split=iid, 'sizes=[188,60,35]' "
+            "a data option of [problem], such as label, held_out, split=iid, 'sizes=[188,60,35]' "
             "or data_seed=1; may be repeated",
             action="append",
         ),
@@ -98,48 +94,3 @@ SPLIT = Command(
         flag("--overwrite", "replace existing files"),
     ],
 )
-
-
-def manage_keys(
-    directory: Path,
-    devices: int | None,
-    group: Sequence[str],
-    revoke: str | None,
-    as_json: bool,
-    **validity: Any,
-) -> str:
-    from comlad_deploy import keys
-
-    if revoke is not None:
-        keys.revoke_keys(directory, revoke)
-    elif devices is None:
-        message = "pass --devices N to create certificates, or --revoke to revoke some"
-        raise ConfigError(message, key="--devices", code="missing")
-    issued = [] if devices is None else keys.make_keys(directory, devices, group, **validity)
-    show = keys.keys_as_json if as_json else keys.describe_keys
-    return show(directory, issued, keys.list_revoked_keys(directory))
-
-
-def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
-    from comlad_deploy.compose import compose_file
-    from comlad_deploy.files import write_text
-
-    text = compose_file(devices, own_data)
-    if out is None:
-        print(text, end="")
-    else:
-        write_text(out, text)
-
-
-def write_kubernetes(
-    experiment: Path | None,
-    devices: int | None,
-    byzantine: int | None,
-    assignments: Sequence[str],
-    out: Path,
-    **deployment: Any,
-) -> str:
-    from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
-
-    sized = sized_experiment(experiment, devices, byzantine, assignments)
-    return write_manifests(Deployment(sized, **deployment), out)

@@ -11,13 +11,11 @@ REPORT = Command(
     "comlad_lab.view.report:report",
     "summarize a finished run",
     "Summarize a run: its metrics, each device's traffic by layer, and missing, rejected and "
-    "unexpected replies. Writes report.txt, report.json and page.html, a static dashboard.",
+    "stray (late or duplicate) replies. Writes report.txt, report.json and a dashboard, page.html.",
     [
         _RUN,
         option("--out", "DIR", "output directory (default: the run's directory)", type=Path),
-        option(
-            "--wait", "SECONDS", "wait for the run to end", dest="wait_s", type=float, default=0
-        ),
+        option("--wait", "SECONDS", "time to wait for the run to end", type=float, default=0),
         flag("--replay", "replay the run in one process; exit with status 1 if the model differs"),
         option("--data", "DATA", "local data for --replay, such as hospital-{device}.csv"),
         JSON,
@@ -28,9 +26,9 @@ REPORT = Command(
 VERIFY = Command(
     "verify",
     "comlad_lab.verify:verify",
-    "check the record and evidence of an audited run",
-    "Check that the record of an audited run is unmodified, and recompute the update of each "
-    "device that was caught. Exits with status 1 if a check fails.",
+    "verify the log and findings of an audited run",
+    "Check that the log of an audited run is unmodified, and recompute the update of each "
+    "device that failed an audit. Exits with status 1 if a check fails.",
     [
         _RUN,
         option(
@@ -65,7 +63,7 @@ TRACK = Command(
     "--logdir out.",
     [
         option("directories", "DIR", "output directory of a run or study", nargs="+", type=Path),
-        option("--to", None, "tracker", dest="kind", choices=TRACKERS, default="tensorboard"),
+        option("--to", None, "the tracker", dest="kind", choices=TRACKERS, default="tensorboard"),
         flag("--follow", "keep logging an ongoing run until it ends"),
     ],
 )
@@ -78,9 +76,7 @@ WATCH = Command(
     "the connection is lost.",
     [
         option("server", "HOST:PORT", "server address"),
-        option(
-            "--keys", "DIR", "directory with the watcher's certificate, from comlad keys", type=Path
-        ),
+        option("--keys", "DIR", "directory with the watcher's key and certificate", type=Path),
         flag("--insecure", "connect to a remote server without TLS"),
         flag("--once", "show one status and exit; fails if there is no answer within 5 seconds"),
         JSON,

@@ -1,9 +1,7 @@
 """The commands that train or apply models: demo, run, predict, study, reproduce and bandwidth."""
 
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from comlad.config import add_change_options
 from comlad_lab.commands._command import JSON, TRACKERS, Command, flag, option
@@ -46,14 +44,9 @@ RUN = Command(
         ),
         option("--per-process", "M", "devices per process", type=int, default=1),
         add_change_options,
-        option("--data", "DATA", 'local data for data = "devices", such as hospital-{device}.csv'),
+        option("--data", "DATA", "local data of the devices, such as hospital-{device}.csv"),
         flag("--report", "make honest devices hold out part of --data and report metrics on it"),
-        option(
-            "--out",
-            "DIR",
-            "output directory (default: out/NAME, or out/NAME-2 and so on)",
-            type=Path,
-        ),
+        option("--out", "DIR", "output directory (default: out/NAME, out/NAME-2, ...)", type=Path),
         flag("--overwrite", "replace the results in --out"),
         flag("--resume", "resume the run in --out from its last checkpoint, if it has one"),
         option("--resume-from", "FILE", "resume from this checkpoint", type=Path),
@@ -79,7 +72,7 @@ PREDICT = Command(
     "samples have labels, the metrics are printed to stderr.",
     [
         option("run", "RUN", "output directory of the run", type=Path),
-        option("data", None, "the samples, in any format of [problem] data; labels are optional"),
+        option("data", "DATA", "the samples, for example a .csv file; labels are optional"),
         option("--out", "FILE", "write the predictions to this file", type=Path),
         JSON,
     ],
@@ -87,7 +80,7 @@ PREDICT = Command(
 
 STUDY = Command(
     "study",
-    f"{__name__}:run_studies",
+    "comlad_lab.study:run_studies",
     "sweep an experiment and compare the results over seeds",
     "Run every variant of a study file with several seeds, and write a report with tables "
     "(Markdown, LaTeX, CSV), figures and raw results (CSV, JSON). Finished runs are reused. Given "
@@ -105,9 +98,9 @@ STUDY = Command(
         option("--on", "dask://HOST:PORT", "run on the Dask cluster with this scheduler"),
         option("--shard", "I/N", "run only the I-th of N shards; all shards must share --out"),
         flag("--dry-run", "list the runs without running them"),
-        partial(add_change_options, note="The axes are applied afterwards"),
+        partial(add_change_options, note="The axes of the study take precedence"),
         option("--seeds", "K", "number of seeds (default: from the file)", type=int),
-        option("--engine", None, "as in comlad run (default: from the file)", choices=_ENGINES),
+        option("--engine", None, "see comlad run (default: from the file)", choices=_ENGINES),
         flag("--pdf", "also write the figures as PDF"),
         JSON,
     ],
@@ -139,8 +132,8 @@ BANDWIDTH = Command(
     "comlad_lab.study.shipped.bandwidth:bandwidth",
     "compare the traffic of methods, and their speed on slow links",
     "Run several methods over gRPC and compare their bytes per round, their bits per parameter, "
-    "and their loss after equal rounds and equal bytes. With --uplink or --downlink, compare the "
-    "time to reach a target loss instead. Without experiment files, standard methods train on "
+    "and their loss for the same number of rounds or bytes. With --uplink or --downlink, compare "
+    "the time to reach a target loss instead. Without experiment files, built-in methods train on "
     "handwritten digits or, on slow links, on a quadratic with 100,000 parameters. --uplink, "
     "--downlink and --namespaces require Linux and root.",
     [
@@ -157,25 +150,9 @@ BANDWIDTH = Command(
             type=lambda rates: rates.split(","),
         ),
         option("--downlink", "RATE", "limit each device's downlink"),
-        option("--target", "LOSS", "target loss (default: the lowest that all reach)", type=float),
+        option("--target", "LOSS", "target loss (default: the best all runs reach)", type=float),
         flag("--namespaces", "use network namespaces to count bytes at the link layer"),
         JSON,
     ],
     packages=_STUDY_PACKAGES,
 )
-
-
-def run_studies(
-    paths: Sequence[Path], out: Path | None, dry_run: bool, as_json: bool, **settings: Any
-) -> None:
-    from comlad_lab.study import Changes, RunOptions, run_study, tabulate_runs
-    from comlad_lab.study.shipped import find_study
-
-    if all(path.is_dir() for path in paths):
-        tabulate_runs(paths, out, as_json, settings["pdf"])
-        return
-    options = RunOptions(settings.pop("jobs"), settings.pop("on"), settings.pop("shard"))
-    changes = Changes(**settings)
-    for path in paths:
-        own = out / path.stem if out is not None and len(paths) > 1 else out
-        run_study(find_study(path), changes, options, out=own, dry_run=dry_run, as_json=as_json)

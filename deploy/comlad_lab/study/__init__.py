@@ -1,18 +1,12 @@
 """Studies: sweep an experiment over named axes and seeds, and report tables, figures and claims."""
 
 from comlad_lab.study._claims import Claim, Comparison
-from comlad_lab.study._command import (
-    Changes,
-    complete_study,
-    finish_study,
-    run_study,
-    tabulate_runs,
-)
-from comlad_lab.study._file import Study, read_study
+from comlad_lab.study._command import Changes, complete_study, run_studies
+from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult
-from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._runner import RunOptions
 
 __all__ = [
     "Changes",
@@ -21,12 +15,11 @@ __all__ = [
     "Report",
     "RunOptions",
     "RunResult",
-    "Runner",
     "Study",
     "StudyResults",
     "complete_study",
-    "finish_study",
+    "find_study",
     "read_study",
-    "run_study",
-    "tabulate_runs",
+    "run_studies",
+    "study_file",
 ]

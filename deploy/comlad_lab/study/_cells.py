@@ -22,18 +22,12 @@ ACCURACIES = ("accuracy", "balanced_accuracy")
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """The result of one variant, or the worst or mean result of several variants.
+    """The result of one variant, or the worst or mean result of several variants."""
 
-    Args:
-        values: One value per seed; NaN if the run failed.
-        is_within_noise: True if the cell is not the best, but not significantly worse either.
-        worst: The label of the worst variant; empty if the cell covers only one.
-    """
-
-    values: NDArray[np.float64]
+    values: NDArray[np.float64]  # one per seed; NaN if the run failed
     is_best: bool = False
-    is_within_noise: bool = False
-    worst: str = ""
+    is_within_noise: bool = False  # not the best, but not significantly worse either
+    worst: str = ""  # the label of the worst variant, if there are several
     failure: str | None = None
 
     @property
@@ -65,13 +59,14 @@ class Cells:
             if not is_reference(value):
                 results.check_value("[table] value", value)
         if options.target is not None:
-            known = not results.metrics or self.values[0] in results.metrics
-            requirement = "must be a metric if target is set"
-            require(known, "[table] value", self.values[0], requirement, code="conflict")
+            first = self.values[0]
+            known = not results.metrics or first in results.metrics
+            hint = "target applies only to metrics"
+            require(known, "[table] value", first, "must be a metric", hint, code="conflict")
         self.at: Axis = options.at or ("rounds" if options.target is None else "bytes")
         # Runs are compared at the last round, byte count or time that all of them reach.
         self.limit = min((run.axis(self.at)[-1] for run in results.finished), default=0.0)
-        self.target = self._common() if options.target == "common" else options.target
+        self.target = self._common_target() if options.target == "common" else options.target
         self.rows, self.across = self._axes()
         self.columns = self.values
         if self.across is not None:
@@ -83,7 +78,7 @@ class Cells:
         for column in self.columns:
             self._mark_best(column)
 
-    def _common(self) -> float:
+    def _common_target(self) -> float:
         """The best value that all runs reach, ignoring runs that never improve."""
         values = [run.metrics[self.values[0]] for run in self.results.finished]
         if self._prefers_large(self.values[0]):

@@ -10,7 +10,6 @@ The `claims` key of a study file names a Python file that defines a function `cl
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,18 +28,12 @@ _MAX_SHOWN = 3
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Comparison:
-    """A quantity whose mean over the seeds must be below a limit.
-
-    Args:
-        what: The name of the quantity.
-        values: One value per seed.
-        reason: An explanation to show if the comparison fails.
-    """
+    """A named quantity whose mean over the seeds must be below a limit."""
 
     what: str
-    values: NDArray[np.float64]
+    values: NDArray[np.float64]  # one per seed
     limit: float = 1.0
-    reason: str = ""
+    reason: str = ""  # an explanation to show if the comparison fails
 
     @property
     def mean(self) -> float:
@@ -131,13 +124,11 @@ class ClaimResult:
 
 def judge(results: StudyResults) -> list[ClaimResult]:
     """Evaluate the claims of the study, if it has any."""
-    study = results.study
-    if study.claims is None:
+    if (function := results.study.claims) is None:
         return []
-    function = loaded_function(study.claims)
     earlier = {
         rounds: [ClaimResult(claim, {}).holds for claim in _claims(function, results.until(rounds))]
-        for rounds in study.claims_after
+        for rounds in results.study.claims_after
         if rounds < results.rounds
     }
     return [
@@ -146,17 +137,12 @@ def judge(results: StudyResults) -> list[ClaimResult]:
     ]
 
 
-def _claims(
-    function: Callable[[StudyResults], Iterable[Claim]], results: StudyResults
-) -> Sequence[Claim]:
+def _claims(function: str, results: StudyResults) -> list[Claim]:
     try:
-        with (
-            error_context(f"{results.study.claims}:"),
-            np.errstate(all="ignore"),  # a run that diverged has an infinite loss
-        ):
-            return list(function(results))
+        with error_context(f"{function}:"), np.errstate(all="ignore"):  # losses may be infinite
+            return list(loaded_function(function)(results))
     except ConfigError:
         raise
     except Exception as error:
-        message = f"{results.study.claims} failed: {describe_exception(error)}"
+        message = f"{function} failed: {describe_exception(error)}"
         raise ConfigError(message, key="claims", code="failed") from error

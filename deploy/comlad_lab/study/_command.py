@@ -8,10 +8,12 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from comlad.config import require
 from comlad.errors import ConfigError, RoundError
-from comlad_lab.study._file import Engine, Study, Tables, read_study
+from comlad_lab.run import Engine
+from comlad_lab.study._file import Study, Tables, find_study, read_study
 from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult, read_run
@@ -24,13 +26,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Command-line overrides of a study file.
-
-    Args:
-        assignments: `table.key=value` strings that change the experiment.
-        seeds: The number of seeds.
-        seed: A single seed that replaces those of the study.
-    """
+    """Command-line overrides of a study file. `seeds` is a count; `seed` selects a single seed."""
 
     assignments: Sequence[str] = ()
     seeds: int | None = None
@@ -39,7 +35,6 @@ class Changes:
     pdf: bool = False
 
     def read(self, path: Path | Tables) -> Study:
-        """Read a study file and apply the overrides."""
         study = read_study(path, self.assignments)
         if self.seeds is not None:
             require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
@@ -70,6 +65,20 @@ class Changes:
         return shlex.join(["comlad", "study", path.name, *words])
 
 
+def run_studies(
+    paths: Sequence[Path], out: Path | None, dry_run: bool, as_json: bool, **settings: Any
+) -> None:
+    """Run study files, or compare runs if all paths are directories."""
+    if all(path.is_dir() for path in paths):
+        tabulate_runs(paths, out or Path("out", "comparison"), as_json, settings["pdf"])
+        return
+    options = RunOptions(settings.pop("jobs"), settings.pop("on"), settings.pop("shard"))
+    changes = Changes(**settings)
+    for path in paths:
+        own = out / path.stem if out is not None and len(paths) > 1 else out
+        run_study(find_study(path), changes, options, out=own, dry_run=dry_run, as_json=as_json)
+
+
 def run_study(
     path: Path,
     changes: Changes,
@@ -86,8 +95,7 @@ def run_study(
         Runner(study if study.tune is None else study.tuning(), out, options).describe()
         if study.search is not None:
             print("the runs of [search] are not listed because each depends on earlier results")
-        return
-    if results := finish_study(study, options, out, as_json, changes.command(path)):
+    elif results := finish_study(study, options, out, as_json, changes.command(path)):
         for warning in results.warnings():
             logger.warning("%s", warning)
 
@@ -120,17 +128,16 @@ def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults
 
 
 def tabulate_runs(
-    directories: Sequence[Path], out: Path | None, as_json: bool = False, pdf: bool = False
+    paths: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False
 ) -> None:
     """Write and print a table that compares the output directories of `comlad run`.
 
     Runs that differ only in their seed share a row. A second run with the same seed, for example
     on different device data, gets its own row.
     """
-    out = out or Path("out", "comparison")
     groups: dict[str, dict[int, RunResult]] = {}
     names: dict[str, tuple[str, Path]] = {}
-    found_runs = {directory: read_run(directory) for directory in directories}
+    found_runs = {directory: read_run(directory) for directory in paths}
     starts = {(each.get("start_from"), each["seed"]) for each, _ in found_runs.values()}
     seeds_of_start = Counter(start for start, _ in starts)
     for directory, (experiment, result) in found_runs.items():

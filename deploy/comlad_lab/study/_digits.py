@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from comlad.runs import BYTE_UNITS
 from comlad_lab.study._cells import ACCURACIES, Cells
 
-# Significant digits of a column's smallest mean: the range with errors, and for a single seed.
+# A column's smallest mean gets 3 to 5 significant digits, or 4 if there is only one seed.
 _FEWEST, _MOST, _WITHOUT_ERROR = 3, 5, 4
 
 

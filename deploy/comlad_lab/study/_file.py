@@ -1,11 +1,11 @@
 """Read study files, which sweep an experiment over named axes and seeds."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import reduce
 from itertools import product
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from comlad.config import (
     error_context,
@@ -20,10 +20,10 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, with_kept_tolerance
 from comlad_deploy.networks import bits_per_second
 from comlad_lab.listing import REGISTRIES
+from comlad_lab.run import Engine
 from comlad_lab.study._options import Search, TableOptions, Tuning
 
 Tables = Mapping[str, Any]
-Engine = Literal["inprocess", "processes"]
 
 # Columns of results.csv whose names an axis must not take.
 _COLUMNS = ("seed", "rounds", "seconds", "loss", "accuracy")
@@ -38,13 +38,9 @@ _BEFORE_SEARCH = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The `[network]` table of a study: the links between device processes and the server.
+    """The `[network]` table of a study: the rates of each device's link, such as "10mbit".
 
-    Args:
-        uplink: The rate from each device to the server, such as "10mbit" (default: unlimited).
-        downlink: The rate from the server to each device.
-        namespaces: Use network namespaces to count link-layer bytes; implied by a rate. Requires
-            Linux and root.
+    A rate implies `namespaces`, which also counts link-layer bytes. Both require Linux and root.
     """
 
     uplink: str | None = None
@@ -72,40 +68,48 @@ class Variant:
         return ", ".join(self.labels.values()) or str(self.tables["name"])
 
 
-@dataclass(frozen=True, slots=True)
-class Study:
-    """A sweep of an experiment over named axes and seeds.
+@dataclass(frozen=True, kw_only=True)
+class _Settings:
+    """The top-level keys of a study file that `Study` keeps unchanged.
 
     Args:
-        experiment: The tables of the base experiment.
-        directory: The base directory for relative paths in the experiment.
         text: The introduction of the report, in Markdown.
-        axes: The overrides of the experiment, by axis and label.
         curves: The metrics to plot (default: those in the tables).
         histogram: Plot the class distribution of each device.
         claims: The function that yields the claims, as "FILE.py:FUNCTION".
         claims_after: Earlier rounds at which the claims are also evaluated.
         data: The device data as in `comlad run --data`; "{seed}" is replaced by the seed.
+    """
+
+    title: str = ""
+    text: str = ""
+    curves: tuple[str, ...] = ()
+    pdf: bool = False
+    histogram: bool = False
+    claims: str | None = None
+    claims_after: tuple[int, ...] = ()
+    engine: Engine = "inprocess"
+    data: str | None = None
+
+
+@dataclass(frozen=True)
+class Study(_Settings):
+    """A sweep of an experiment over named axes and seeds.
+
+    Args:
+        directory: The base directory for relative paths in the experiment.
+        axes: The overrides of the experiment, by axis and label.
         chosen: The label and overrides that `tune` and `search` chose for each variant.
     """
 
     name: str
     experiment: Tables
     directory: Path
-    title: str = ""
-    text: str = ""
     axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)
     seeds: tuple[int, ...] = (0, 1, 2)
     tables: tuple[TableOptions, ...] = (TableOptions(),)
-    curves: tuple[str, ...] = ()
-    pdf: bool = False
-    histogram: bool = False
-    claims: str | None = None
-    claims_after: tuple[int, ...] = ()
     tune: Tuning | None = None
     search: Search | None = None
-    engine: Engine = "inprocess"
-    data: str | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -126,9 +130,7 @@ class Study:
             for axis in named:
                 require_known("axis", axis, self.axes)
                 if named.count(axis) > 1:
-                    message = (
-                        f"axis {axis!r} can be only one of rows, columns, worst, mean or tuned"
-                    )
+                    message = f"axis {axis!r} has two roles in [table] or [tune]; give it only one"
                     raise ConfigError(message, key=f"axis.{axis}", code="conflict")
 
     def variants(self) -> Iterator[Variant]:
@@ -155,7 +157,7 @@ class Study:
         return tables, self.data and self.data.replace("{seed}", str(seed))
 
     def tuning(self) -> "Study":
-        """This study with the tuning seeds."""
+        """A copy of this study that uses the tuning seeds."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
         if isinstance(seeds, int):
@@ -163,7 +165,7 @@ class Study:
         return replace(self, seeds=seeds)
 
     def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
-        """This study without the tuned axis; each variant uses its chosen label instead."""
+        """Drop the tuned axis, and apply the chosen label to each variant instead."""
         assert self.tune is not None
         axes, place = list(self.axes.values()), list(self.axes).index(self.tune.axis)
 
@@ -181,27 +183,28 @@ class Study:
 
 
 @dataclass(frozen=True)
-class _Keys:
-    """The top-level keys of a study file that are not tables."""
-
+class _Keys(_Settings):
     name: str | None = None
-    title: str = ""
-    text: str = ""
     seeds: int | tuple[int, ...] = 3
-    curves: tuple[str, ...] = ()
-    pdf: bool = False
-    histogram: bool = False
-    claims: str | None = None
-    claims_after: tuple[int, ...] = ()
-    engine: Engine = "inprocess"
-    data: str | None = None
 
 
 _TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
 _EXPERIMENT_KEYS = {each.name for each in fields(Experiment)} - {"name"}
 
 
-def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
+def study_file(name: str) -> Path:
+    """The path of a built-in study."""
+    return Path(__file__).with_name("shipped") / f"{name}.toml"
+
+
+def find_study(path: Path) -> Path:
+    """The path itself or, if it does not exist, the built-in study with that name."""
+    shipped = study_file(path.stem)
+    is_name = path.name == str(path) and path.suffix in ("", ".toml")
+    return shipped if is_name and not path.exists() and shipped.exists() else path
+
+
+def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
     """Read a study from a file, or from tables whose paths are relative to the current directory.
 
     `assignments` are `table.key=value` strings from --set that change the experiment.
@@ -209,15 +212,14 @@ def read_study(source: Path | Tables, assignments: Iterable[str] = ()) -> Study:
     path = source if isinstance(source, Path) else Path("study")
     written = read_toml(source) if isinstance(source, Path) else source
     tables, directory = _with_base(written, path.parent.absolute(), "from")
-    assignments = list(assignments)
     for assignment in assignments:
         if assignment.partition("=")[0].strip() in ("seed", "name"):
-            message = f"--set {assignment}: a study sets the seed and the name of each run itself"
+            message = f"remove --set {assignment}: a study sets the seed and name of each run"
             raise ConfigError(message, key="--set", code="conflict")
     with error_context(f"{path}:"):
         own = {key: value for key, value in tables.items() if key not in _TABLES}
         if misplaced := sorted(own.keys() & _EXPERIMENT_KEYS):
-            fix = "use 'seeds'" if misplaced[0] == "seed" else "move it into [experiment]"
+            fix = "use 'seeds'" if misplaced[0] == "seed" else "in a study, put it in [experiment]"
             message = f"unknown key {misplaced[0]!r}; {fix}"
             raise ConfigError(message, key=misplaced[0], code="unknown-name")
         keys = read_fields(_Keys, own, _TABLES)

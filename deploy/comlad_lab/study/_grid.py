@@ -52,13 +52,7 @@ class Trial:
 
 
 class StudyResults:
-    """The results of all runs of a study.
-
-    Args:
-        runs: The runs of each variant in the order of the seeds, by the variant's labels.
-        tuning: The results of the tuning runs, if any.
-        trials: The attacks that `search` tried.
-    """
+    """The results of a study. `runs` maps the labels of each variant to one run per seed."""
 
     def __init__(
         self,
@@ -102,7 +96,7 @@ class StudyResults:
             share = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
             lines.append(f"{share}{examples[text]}: {text}")
         if more := len(counts) - len(lines):
-            lines.append(f"results.json lists {more} more warnings from the other runs")
+            lines.append(f"results.json lists {more} more warning{'s' * (more > 1)}")
         return lines
 
     def check_value(self, key: str, name: str) -> None:
@@ -133,10 +127,9 @@ class StudyResults:
         for variant, _, run in self.all_runs():
             if labels.items() <= variant.items():
                 runs.setdefault(tuple(variant[axis] for axis in remaining), []).append(run)
-        study = replace(self.study, axes=remaining, tables=(), chosen={})
-        return StudyResults(study, runs)
+        return StudyResults(replace(self.study, axes=remaining, tables=(), chosen={}), runs)
 
     def until(self, rounds: float) -> "StudyResults":
-        """The results truncated to this many rounds."""
+        """The results as they were after a given number of rounds."""
         runs = {labels: [run.until(rounds) for run in own] for labels, own in self.runs.items()}
         return StudyResults(self.study, runs)

@@ -20,7 +20,7 @@ class TableOptions:
         columns: The column axis (default: the second axis).
         worst: An axis over which each cell takes the worst value, typically the attacks.
         mean: An axis over which each cell takes the mean.
-        at: Compare the runs at equal "rounds", uplink "bytes" or "seconds".
+        at: Compare the runs after the same number of "rounds", uplink "bytes" or "seconds".
         target: Show the cost, in the unit of `at`, of reaching this value. "common" is the best
             value that all runs reach.
         last: Average the value over this final fraction of the rounds, such as 0.2.
@@ -78,7 +78,7 @@ class Tuning:
         worst: Axes whose labels share one choice, scored by the worst label. The default is the
             attack axes, since a server does not know the attack, plus the first table's `worst`
             or `mean` axis. With [], every variant is tuned separately.
-        seeds: The tuning seeds or their number (default: as many as the study has, but different).
+        seeds: The tuning seeds or their number (default: as many new seeds as the study has).
     """
 
     axis: str
@@ -99,7 +99,7 @@ class Search:
     Args:
         budget: Attacks to try per method, in addition to every attack with default parameters.
         seeds: The number of separate seeds on which the strongest attacks are compared.
-        by: The objective that attacks degrade, as in `Tuning`.
+        by: The value that attacks try to make worse, as in `Tuning`.
         best: The direction that is better for the server (default: as in a table).
     """
 

@@ -6,20 +6,10 @@ from pathlib import Path
 from textwrap import fill
 
 import numpy as np
+from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
-from matplotlib.ticker import (
-    AutoLocator,
-    EngFormatter,
-    FixedLocator,
-    Formatter,
-    LogLocator,
-    MaxNLocator,
-    NullFormatter,
-    NullLocator,
-    PercentFormatter,
-)
 
 from comlad_lab.figures import COLORS, LAYERS, CurveEnd, StyledFigure, drawing, label_ends
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
@@ -29,7 +19,7 @@ from comlad_lab.study._result_tables import value_name
 from comlad_lab.study._run_result import RunResult
 
 # The number of distinct combinations of color and line style.
-MOST_CURVES = 24
+MAX_CURVES = 24
 _DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
 _POINTS = 200
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
@@ -103,13 +93,13 @@ def _draw_row(
         color, dash = COLORS[index % len(COLORS)], _DASHES[(index + index // 12) % len(_DASHES)]
         ends.append((float(np.mean([run.final[metric] for run in finished])), name, color, dash))
         for axes, kind in ((left, "rounds"), (right, "bytes")):
-            x, values = _common(finished, metric, kind)
+            x, values = _interpolated(finished, metric, kind)
             low, high, mean = values.min(axis=0), values.max(axis=0), values.mean(axis=0)
             axes.fill_between(x, low, high, color=color, alpha=opacity, linewidth=0)
             axes.plot(x, mean, color=color, linestyle=dash)
-    left.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+    left.xaxis.set_major_locator(ticker.MaxNLocator(6, integer=True))
     right.set_xscale("log")
-    _label_ticks(right.xaxis, EngFormatter("B"))
+    _label_ticks(right.xaxis, ticker.EngFormatter("B"))
     return ends
 
 
@@ -117,7 +107,7 @@ def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
     """Scale the vertical axis, which all panels share."""
     if metric in ACCURACIES:
         axes.set_ylim(0, 1)
-        axes.yaxis.set_major_formatter(PercentFormatter(1))
+        axes.yaxis.set_major_formatter(ticker.PercentFormatter(1))
         return
     if metric == "r2":  # has no lower bound
         axes.set_ylim(max(axes.get_ylim()[0], -1), 1)
@@ -130,13 +120,14 @@ def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
     _label_ticks(axes.yaxis, _power_of_ten)
 
 
-def _label_ticks(axis: Axis, text: Formatter | Callable[[float, float], str]) -> None:
+def _label_ticks(axis: Axis, text: ticker.Formatter | Callable[[float, float], str]) -> None:
     """Label enough ticks of a logarithmic axis, even if it spans less than two decades."""
     low, high = axis.get_view_interval()
     if high < 100 * low:
-        axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 4 * low else AutoLocator())
+        locator = ticker.LogLocator(subs=(1, 2, 5)) if high > 4 * low else ticker.AutoLocator()
+        axis.set_major_locator(locator)
     axis.set_major_formatter(text)
-    axis.set_minor_formatter(NullFormatter())
+    axis.set_minor_formatter("")
 
 
 def _power_of_ten(value: float, _: float) -> str:
@@ -152,7 +143,7 @@ def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
     return [run for run in runs if run.failure is None and metric in run.metrics]
 
 
-def _common(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, np.ndarray]:
+def _interpolated(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, ...]:
     """The x values that all runs reach, and each run's metric interpolated at them."""
     axes = [np.asarray(run.axis(kind), float) for run in runs]
     last = min(axis[-1] for axis in axes)
@@ -234,11 +225,12 @@ def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
             if value in ACCURACIES:
                 axes.set_xscale("logit", nonpositive="clip")
                 low, high = axes.get_xlim()
-                is_long = high * (1 - low) > 200 * low * (1 - high)
-                ticks = [tick for tick in _ACCURACY_TICKS[:: 1 + is_long] if low <= tick <= high]
-                axes.xaxis.set_major_locator(FixedLocator(ticks) if ticks[1:] else MaxNLocator(4))
-                axes.xaxis.set_major_formatter(PercentFormatter(1))
-                axes.xaxis.set_minor_locator(NullLocator())
+                is_wide = high * (1 - low) > 200 * low * (1 - high)
+                ticks = [tick for tick in _ACCURACY_TICKS[:: 1 + is_wide] if low <= tick <= high]
+                locator = ticker.FixedLocator(ticks) if ticks[1:] else ticker.MaxNLocator(4)
+                axes.xaxis.set_major_locator(locator)
+                axes.xaxis.set_major_formatter(ticker.PercentFormatter(1))
+                axes.xaxis.set_minor_locator(ticker.NullLocator())
             elif min(row[column].values.min() for row in cells.table.values()) > 0:
                 axes.set_xscale("log")
                 _label_ticks(axes.xaxis, _power_of_ten)
@@ -273,18 +265,14 @@ def _draw_bars(axes: Axes, bars: Sequence[Sequence[RunResult]], way: str) -> Non
     """Draw one bar per variant, stacked by the bytes that each layer adds."""
     counted = [run.bytes[way] for runs in bars for run in runs]
     layers = [layer for layer in LAYERS if all(layer in counts for counts in counted)]
-    below = np.zeros(len(bars))
+    rows, below = range(len(bars)), np.zeros(len(bars))
     for layer in layers:
         label, color = LAYERS[layer]
         counts = [np.mean([run.per_round(run.bytes[way][layer]) for run in runs]) for runs in bars]
-        axes.barh(range(len(bars)), counts - below, 0.66, left=below, color=color, label=label)
+        drawn = axes.barh(rows, counts - below, 0.66, left=below, color=color, label=label)
         below = np.array(counts)
-    for row, end in enumerate(below):
-        text = f"{end:,.0f}"
-        axes.annotate(
-            text, (end, row), (4, 0), textcoords="offset points", va="center", color="#333333"
-        )
+    axes.bar_label(drawn, [f"{end:,.0f}" for end in below], padding=4, color="#333333")
     axes.set_xlim(0, 1.15 * below.max())
-    axes.xaxis.set_major_formatter(EngFormatter("B"))
+    axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)

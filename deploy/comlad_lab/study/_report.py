@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from rich.console import Console
 
-from comlad_deploy.files import to_csv, write_text
+from comlad_deploy.files import to_csv, write_file
 from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.study import _plots as plots
@@ -43,26 +43,26 @@ class Report:
     def write(self, out: Path) -> None:
         study = self.results.study
         markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
-        write_text(out / "table.md", "\n\n".join(markdown) + "\n")
-        write_text(out / "table.tex", self.latex())
-        write_text(out / "table.csv", to_csv(self.cell_rows()))
-        write_text(out / "results.csv", to_csv(tables.results_rows(self.results)))
-        write_text(out / "results.json", json.dumps(self.to_json()) + "\n")
+        write_file(out / "table.md", "\n\n".join(markdown) + "\n")
+        write_file(out / "table.tex", self.latex())
+        write_file(out / "table.csv", to_csv(self.cell_rows()))
+        write_file(out / "results.csv", to_csv(self.run_rows()))
+        write_file(out / "results.json", json.dumps(self.to_json()) + "\n")
         if self.results.tuning is not None:
-            write_text(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
+            write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
         if self.results.trials:
-            write_text(out / "search.csv", to_csv(tables.search_rows(self.results)))
+            write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
         for name, draw in self.figures().items():
             draw(out / name)
             if study.pdf:
                 draw((out / name).with_suffix(".pdf"))
-        write_text(out / f"{study.name}.md", self.page())
+        write_file(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:
         return "\n".join(map(tables.to_latex, self._tables))
 
     def cell_rows(self) -> Iterator[dict[str, Any]]:
-        return (row for cells in self._tables for row in tables.cells_rows(cells))
+        return (row for cells in self._tables for row in tables.cell_rows(cells))
 
     def run_rows(self) -> Iterator[dict[str, Any]]:
         return tables.results_rows(self.results)
@@ -107,9 +107,8 @@ class Report:
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
         if self.verdicts:
             blocks += [self._held, tables.claims_table(self.verdicts).to_markdown()]
-        if reasons := [
-            f"- *{v.claim.text}*: {' '.join(v.reasons)}" for v in self.verdicts if v.reasons
-        ]:
+        reasons = [f"- *{x.claim.text}*: {' '.join(x.reasons)}" for x in self.verdicts if x.reasons]
+        if reasons:
             blocks += ["Why some claims do not hold:", "\n".join(reasons)]
         for cells, figure in self._tables.items():
             blocks.append(cells.options.title and _bold(cells.options.title))
@@ -117,7 +116,7 @@ class Report:
                 blocks.append(tables.study_table(cells, _bold).to_markdown())
             blocks.append(figure and f"![Plot of the table]({directory}{figure})")
             blocks.append(tables.caption(cells))
-        for table, caption in self._further_tables(_bold):
+        for table, caption in self._extra_tables(_bold):
             blocks += [table.to_markdown(), caption]
         titles = {
             "classes.png": "Class distribution of each device",
@@ -140,7 +139,7 @@ class Report:
             for cells in self._tables
             if cells.options.form != "heat map"
         ]
-        for table, caption in (*shown, *self._further_tables(str)):
+        for table, caption in (*shown, *self._extra_tables(str)):
             table.print(console)
             console.print(f"\n{caption}\n", style="dim")
         if failures := list(self.failures()):
@@ -154,13 +153,11 @@ class Report:
             print(f"{self._held}\n")
         print(f"results in {out}")
 
-    def _further_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
+    def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
         """The tables of tuning, attack search and traffic, each with its caption."""
         if self._choices is not None:
-            yield (
-                tables.tuning_table(self._choices, emphasize),
-                tables.tuning_caption(self._choices),
-            )
+            caption = tables.tuning_caption(self._choices)
+            yield tables.tuning_table(self._choices, emphasize), caption
         if count := len(self.results.trials):
             caption = f"The strongest of {count:,} attacks tried on separate seeds; see search.csv."
             yield tables.search_table(self.results), caption
@@ -188,7 +185,7 @@ class Report:
         if all(cells.options.form == "points" for cells in self._tables):
             return {}
         panels = 1 if (axis := self._panels()) is None else len(self.results.study.axes[axis])
-        if len(self.results.runs) > plots.MOST_CURVES * panels:
+        if len(self.results.runs) > plots.MAX_CURVES * panels:
             return {}
         shown = [value for cells in self._tables for value in cells.values]
         known = self.results.metrics
@@ -214,8 +211,7 @@ def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
         title = ", ".join([*(variant.labels[axis] for axis in axes), f"seed {study.seeds[0]}"])
         if title not in panels and results.runs[tuple(variant.labels.values())][0].has_begun:
             tables, data = study.run_of(variant, study.seeds[0])
-            job = Job("", title, tables, study.directory, study.engine, data=data)
-            prepared = job.prepare()
+            prepared = Job("", title, tables, study.directory, study.engine, data=data).prepare()
             panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels
 

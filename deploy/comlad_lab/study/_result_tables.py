@@ -7,16 +7,17 @@ from statistics import fmean
 from typing import Any
 
 from comlad.config import is_reference, loaded_function
+from comlad_lab.figures import LAYERS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import ClaimResult
 from comlad_lab.study._digits import NumberFormat, column_format, value_format
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 from comlad_lab.text import readable_bytes
 
-_LAYERS = ("payload", "message", "tcp", "link")
 _OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
 
 # Braces and backslashes are not escaped, because `to_latex` inserts commands first.
@@ -166,24 +167,19 @@ def to_latex(cells: Cells) -> str:
 def traffic_table(results: StudyResults) -> Table:
     """The bytes per round and device by layer, and the transport overhead."""
     rows = []
-    layers = [x for x in _LAYERS if any(x in run.bytes["up"] for run in results.finished)]
+    layers = [x for x in LAYERS if any(x in run.bytes["up"] for run in results.finished)]
     overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
     for labels, runs in results.runs.items():
         own = [run for run in runs if run.failure is None]
         for way in ("up", "down") if own else ():
-            counted = [{**run.bytes[way], **run.overhead.get(way, {})} for run in own]
-            cells = [
-                _count_text(
-                    fmean(run.per_round(of.get(key)) for run, of in zip(own, counted, strict=True))
-                )
-                for key in (*layers, *overhead)
-            ]
+            cells = [_mean_bytes(own, way, key) for key in (*layers, *overhead)]
             rows.append([*(labels if way == "up" else [""] * len(labels)), way, *cells])
     axes = list(results.study.axes)
     return Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
 
 
-def _count_text(count: float) -> str:
+def _mean_bytes(runs: Sequence[RunResult], way: str, key: str) -> str:
+    count = fmean(x.per_round({**x.bytes[way], **x.overhead.get(way, {})}.get(key)) for x in runs)
     if math.isnan(count):
         return "–"
     return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
@@ -204,7 +200,7 @@ def claims_table(verdicts: Sequence[ClaimResult]) -> Table:
     return Table(columns, rows, text_columns=len(columns))
 
 
-def cells_rows(cells: Cells) -> Iterator[dict[str, Any]]:
+def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
     """The rows of table.csv, one per cell."""
     for labels, row in cells.table.items():
         for column, cell in row.items():

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import file_digest, sha256
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.problems import Pretrained
 from comlad.runs import Bytes, Metrics, RunReader, Totals, metrics_from_json, model_sha256, reading
-from comlad_deploy.files import write_text
+from comlad_deploy.files import write_file
 from comlad_lab.study._file import Links
 from comlad_lab.text import devices_in_a_round
 
@@ -32,7 +32,7 @@ class RunResult:
 
     Args:
         rounds: The number of completed rounds at each evaluation, starting at 0.
-        metrics: The values of each metric; NaN if non-finite or not measured.
+        metrics: The values of each metric; NaN if not finite or not measured.
         uplink: The cumulative message bytes of all devices.
         seconds: The cumulative training time, excluding evaluations.
         bytes: The total bytes by direction and layer.
@@ -66,7 +66,6 @@ class RunResult:
 
     @property
     def final(self) -> Mapping[str, float]:
-        """The metrics of the last evaluation."""
         return {name: values[-1] for name, values in self.metrics.items()}
 
     @property
@@ -87,8 +86,7 @@ class RunResult:
         found = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
         last = rounds[-1]
-        selected: NDArray[np.float64] = found[(rounds > start * last) & (rounds <= end * last)]
-        return selected
+        return np.extract((rounds > start * last) & (rounds <= end * last), found)
 
     def per_round(self, count: float | None) -> float:
         """A total of the run, per round and device; NaN if it was not counted."""
@@ -116,7 +114,7 @@ class RunResult:
         return next((at for value, at in pairs if sign * value >= sign * target), math.nan)
 
     def until(self, rounds: float) -> "RunResult":
-        """The result truncated to this many rounds."""
+        """The result as it was after a given number of rounds."""
         count = sum(at <= rounds for at in self.rounds)
         return replace(
             self,
@@ -139,32 +137,25 @@ def measure(value: Measure, run: RunResult) -> float:
     if run.failure is not None:
         losses = run.metrics.get("loss", ())
         return math.inf if losses and math.isnan(losses[-1]) else math.nan
-    if isinstance(value, str) and not is_reference(value):
-        return run.totals[value] if value in run.totals else run.value(value)
     if not isinstance(value, str):
         return float(value(run))
+    if not is_reference(value):
+        return run.totals[value] if value in run.totals else run.value(value)
     try:
         return float(loaded_function(value)(run))
     except Exception as error:
         raise ConfigError(f"{value} failed: {describe_exception(error)}", code="failed") from error
 
 
+@dataclass(frozen=True, slots=True)
 class Store:
     """A cache with one file per finished run. Several processes may share the directory."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-
-    def create(self) -> None:
-        try:
-            self._directory.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            message = f"--out: cannot create {self._directory} ({error.strerror})"
-            raise ConfigError(message, key="--out", code="unwritable") from error
+    directory: Path
 
     def load(self, key: str) -> RunResult | None:
         try:
-            table = json.loads((self._directory / f"{key}.json").read_text("utf-8"))["result"]
+            table = json.loads((self.directory / f"{key}.json").read_text("utf-8"))["result"]
             metrics = {name: [*map(_number, values)] for name, values in table["metrics"].items()}
             return RunResult(**table | {"metrics": metrics, "bits": [*map(_number, table["bits"])]})
         except (OSError, ValueError, TypeError, KeyError):  # missing or incomplete
@@ -172,7 +163,7 @@ class Store:
 
     def save(self, key: str, experiment: Mapping[str, Any], result: RunResult) -> None:
         content = {"experiment": experiment, "result": to_json(result)}
-        write_text(self._directory / f"{key}.json", json.dumps(content) + "\n")
+        write_file(self.directory / f"{key}.json", json.dumps(content) + "\n")
 
 
 def file_sha256(path: Path) -> str:
@@ -224,28 +215,25 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
     return [path for source in sources for path in source_files(source)]
 
 
-class CurvePoint(NamedTuple):
-    rounds: int
-    metrics: Metrics
-    uplink: int
-    seconds: float
+# The rounds, metrics, uplink bytes and seconds at one evaluation of the model.
+CurvePoint = tuple[int, Metrics, int, float]
 
-    @classmethod
-    def of(cls, totals: Totals) -> "CurvePoint":
-        return cls(totals.rounds, totals.metrics, totals.bytes["up"]["message"], totals.seconds)
+
+def curve_point(totals: Totals) -> CurvePoint:
+    return totals.rounds, totals.metrics, totals.bytes["up"]["message"], totals.seconds
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     """Read the experiment and the result from an output directory of `comlad run`."""
     run = RunReader(directory)
-    evaluations = [CurvePoint.of(run.totals) for record in run.read() if record.metrics]
+    evaluations = [curve_point(run.totals) for record in run.read() if record.metrics]
     with reading(directory / "summary.json"):
         return run.ended()["experiment"], result_of(run.ended(), evaluations)
 
 
 def result_of(summary: Mapping[str, Any], evaluations: Sequence[CurvePoint]) -> RunResult:
     """Build a result from the contents of summary.json and the evaluations during training."""
-    initial = CurvePoint(0, metrics_from_json(summary["initial"]), 0, 0.0)
+    initial = 0, metrics_from_json(summary["initial"]), 0, 0.0
     rounds, metrics, uplink, seconds = map(list, zip(initial, *evaluations, strict=True))
     findings = summary.get("audit", {}).get("caught", ())
     return RunResult(

@@ -3,7 +3,7 @@
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count
@@ -13,6 +13,7 @@ from comlad.config import invalid, require
 from comlad.errors import ConfigError
 from comlad.experiment import experiment_warnings, read_experiment
 from comlad.process.cores import available_cores
+from comlad_deploy.files import writing
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
@@ -46,13 +47,13 @@ class RunOptions:
 
     def __post_init__(self) -> None:
         require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
-        self.part()
+        self.shard_numbers()
 
-    def part(self) -> tuple[int, int]:
+    def shard_numbers(self) -> tuple[int, int]:
         """The zero-based index of the shard, and the number of shards."""
         index, _, total = (self.shard or "1/1").partition("/")
         if not (index.isdecimal() and total.isdecimal() and 1 <= int(index) <= int(total)):
-            raise invalid("--shard", self.shard, "must be I/N with 1 ≤ I ≤ N", "for example 3/10")
+            raise invalid("--shard", self.shard, "must be I/N with 1 ≤ I ≤ N, such as 3/10")
         return int(index) - 1, int(total)
 
 
@@ -63,8 +64,7 @@ class Runner:
         self._study, self._options = study, options
         if options.on is not None and study.engine == "processes":
             raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
-        self._directory = out / "runs"
-        self._store = Store(self._directory)
+        self._store = Store(out / "runs")
         self._variants = {tuple(each.labels.values()): each for each in study.variants()}
         self._invalid: dict[tuple[str, ...], ConfigError] = {}
         self._warnings = confounds(study, [*self._variants.values()])
@@ -91,7 +91,7 @@ class Runner:
             for warning in experiment_warnings(experiment):
                 self._warnings.setdefault(warning, variant)
             name = f"{variant}, seed {seed}"
-            kept = self._directory / key if self._options.keep_runs else None
+            kept = self._store.directory / key if self._options.keep_runs else None
             job = Job(key, name, tables, study.directory, study.engine, links, data, kept)
             self._jobs[labels, seed] = job
 
@@ -125,12 +125,10 @@ class Runner:
 
     def run(self, *, warn: bool = True) -> StudyResults | None:
         """Compute the missing runs; None if other shards are unfinished."""
-        if warn:
-            for labels, error in self._invalid.items():
-                logger.warning("%s: %s", self._variants[labels], error)
-            for warning, variant in self._warnings.items():
-                logger.warning("%s: %s", variant, warning)
-        index, shards = self._options.part()
+        errors = [(error, self._variants[labels]) for labels, error in self._invalid.items()]
+        for warning, variant in (*errors, *self._warnings.items()) if warn else ():
+            logger.warning("%s: %s", variant, warning)
+        index, shards = self._options.shard_numbers()
         jobs = {job.key: job for job in self._jobs.values()}
         found = self._load(jobs)
         Preflight().check_values(self._study, jobs.values(), found.values())
@@ -147,7 +145,8 @@ class Runner:
             if any(job.links.need_namespaces for job in own):
                 check_requirements()
             if own:
-                self._store.create()
+                with writing(self._store.directory):  # fail before anything is computed
+                    self._store.directory.mkdir(parents=True, exist_ok=True)
                 with interrupt_on_signals(), self._workers(len(own)) as submit:
                     run_jobs(submit, own, done)
         found |= self._load(jobs.keys() - found.keys())  # other shards may have finished them
@@ -178,25 +177,15 @@ class Runner:
 @contextmanager
 def _progress(total: int, found: int, hidden: bool) -> Iterator[Callable[[Job, RunResult], None]]:
     """Show a progress bar, or print one line per run if there is no terminal."""
-    finished = count(found + 1)
-    if hidden:
-        yield lambda job, result: None
-    elif (bar := progress_bar(total)) is None:
-        yield lambda job, result: print(
-            f"{next(finished)}/{total}  {_outcome(job, result)}", file=sys.stderr, flush=True
-        )
-    else:
-        with bar as show:
-            show(found, "runs")
+    finished, bar = count(found + 1), None if hidden else progress_bar(total)
 
-            def report(job: Job, result: RunResult) -> None:
-                if result.failure is not None:
-                    print(_outcome(job, result), file=sys.stderr)
-                show(next(finished), _outcome(job, result))
+    def report(job: Job, result: RunResult) -> None:
+        metrics = ", ".join(f"{name} {value:.4g}" for name, value in result.final.items())
+        done, text = next(finished), f"{job.name}: {result.failure or metrics}"
+        if not hidden and (bar is None or result.failure is not None):
+            print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
+        show(done, text)
 
-            yield report
-
-
-def _outcome(job: Job, result: RunResult) -> str:
-    metrics = ", ".join(f"{name} {value:.4g}" for name, value in result.final.items())
-    return f"{job.name}: {result.failure or metrics}"
+    with bar or nullcontext(lambda done, text: None) as show:
+        show(found, "runs")
+        yield report

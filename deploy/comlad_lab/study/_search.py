@@ -52,7 +52,7 @@ def with_strongest_attacks(
     """Return the study with the strongest attacks filled in, and all attacks that were tried."""
     search = study.search
     assert search is not None
-    if options.part() != (0, 1):
+    if options.shard_numbers() != (0, 1):
         message = "--shard cannot be used with [search], whose runs depend on each other; use --on"
         raise ConfigError(message, key="--shard", code="conflict")
     methods = [
@@ -61,8 +61,8 @@ def with_strongest_attacks(
         if variant.labels["attack"] == SEARCHED
         and variant.tables.get("devices", {}).get("byzantine")
     ]
-    requirement = "must be at least 1 for [search]"
-    require(bool(methods), "[devices] byzantine", 0, requirement, code="conflict")
+    hint = "[search] needs attackers"
+    require(bool(methods), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
     objective = _objective(search, study.tables[0])
     Runner(study, out, options).check_values()
 
@@ -81,7 +81,7 @@ def with_strongest_attacks(
         results = Runner(runs, out, options).run(warn=False)
         assert results is not None  # there are no other shards
         for name, (method, trial) in planned.items():
-            method.trials[str(trial)] = _judged(trial, results.runs[name,], objective)
+            method.trials[str(trial)] = _scored(trial, results.runs[name,], objective)
 
     step(_Method.known_attacks)
     for spent in range(0, search.budget, _GENERATION):
@@ -126,7 +126,7 @@ class _Method:
             yield replace(trial, is_default=trial.attack in kinds)
 
     def next_generation(self, count: int) -> Iterator[Trial]:
-        return islice(self._untried(chain(_FIRST_GENERATION, self._variations())), count)
+        return islice(self._untried(chain(_FIRST_GENERATION, self._mutations())), count)
 
     def finalists(self) -> list[Trial]:
         """The strongest default attacks and the strongest mutated attacks."""
@@ -145,12 +145,12 @@ class _Method:
         ran = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
         return sorted(ran, key=lambda trial: -trial.harm)
 
-    def _variations(self) -> Iterator[Tables]:
+    def _mutations(self) -> Iterator[Tables]:
         ranked = [trial.attack for trial in self._ranked()]
         # Always include a `shift` attack, since the leaders may have no parameters to mutate.
         parents = ranked[:_LEADERS] + [each for each in ranked if each["kind"] == "shift"][:1]
         for parent in parents * (10 * _GENERATION):
-            yield {**parent, **_changes(self._experiment(parent).attack, self._rng)}
+            yield {**parent, **_mutate(self._experiment(parent).attack, self._rng)}
 
     def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
         """The attacks that are new and valid for the experiment."""
@@ -167,7 +167,7 @@ class _Method:
         return read_experiment(self.tables(attack), self._study.directory)
 
 
-def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
+def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
     """Randomly mutate the real-valued and categorical parameters of an attack."""
     hints, changes = get_type_hints(type(attack)), dict[str, Any]()
     for name in (field.name for field in fields(attack)):
@@ -186,15 +186,15 @@ def _changes(attack: Any, rng: Generator) -> dict[str, Any]:
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:
-    """The value that attacks degrade: `by`, or the first value of the table."""
+    """The value that attacks try to make worse: `by`, or the first value of the table."""
     if search.by is not None:
         table = TableOptions(search.by)
     first = table.value[0] if isinstance(table.value, tuple) else table.value
-    require(first != "seconds", "[search] by", first, "must not be a running time")
+    require(first != "seconds", "[search] by", first, "must be a deterministic value")
     return TableOptions(table.value, last=table.last, best=search.best or table.best)
 
 
-def _judged(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
+def _scored(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
     """Score a trial by its runs. An attack that ends a run counts as the strongest."""
     cells = Cells(StudyResults(Study("trial", {}, Path()), {(): runs}), objective)
     values = tuple(cells.measure(run, cells.values[0]) for run in runs)

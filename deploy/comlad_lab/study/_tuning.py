@@ -19,16 +19,11 @@ Labels = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The result of tuning one method.
-
-    Args:
-        scores: The objective by label; non-finite if a run failed or missed the target.
-        is_at_end: True if the best label is at the edge of the grid.
-    """
+    """The result of tuning one method."""
 
     label: str
-    scores: Mapping[str, float]
-    is_at_end: bool
+    scores: Mapping[str, float]  # by label; not finite if a run failed or missed the target
+    is_at_end: bool  # the label is at the edge of the grid
 
 
 class Choices:
@@ -38,7 +33,6 @@ class Choices:
         worst: The axes whose labels share one choice, scored by the worst label.
         mean: The axes whose labels share one choice, scored by their mean.
         axes: The remaining axes, whose labels identify a method.
-        methods: The choice for each method.
         methods: The choice of each method, by its labels.
     """
 

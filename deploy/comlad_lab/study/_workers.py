@@ -9,11 +9,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from threading import Lock, Thread, local
+from threading import Event, Lock, Thread, local
 from types import ModuleType
 from typing import Any
 
@@ -33,22 +33,18 @@ from comlad.experiment import (
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.cores import usable_cores
 from comlad.session import Simulation
-from comlad_deploy.networks import Network, shaped_network
+from comlad_deploy.networks import shaped_network
 from comlad_deploy.processes import process_count
 from comlad_lab.run import run_prepared
 from comlad_lab.study._file import Links
-from comlad_lab.study._run_result import CurvePoint, RunResult, read_run, result_key, result_of
+from comlad_lab.study._run_result import RunResult, curve_point, read_run, result_key, result_of
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run of a study.
+    """One run of a study, identified by its `result_key`.
 
-    Args:
-        key: The `result_key` of the experiment.
-        directory: The base directory for relative paths in `tables`.
-        data: The device data, as in `comlad run --data`.
-        out: The output directory of a networked run; None discards its files.
+    Paths in `tables` are relative to `directory`. A networked run keeps its files only in `out`.
     """
 
     key: str
@@ -80,12 +76,9 @@ def compute(job: Job) -> RunResult:
     try:
         experiment = read_experiment(job.tables, job.directory)
         if result_key(experiment, job.engine, job.links, job.data) != job.key:
-            return RunResult(failure="an input file or comlad itself differs from the planned run")
+            return RunResult(failure="an input file or comlad itself changed since the study began")
         prepared = job.prepare()
-        if job.engine == "processes":
-            result = _run_over_network(prepared, job.links, job.out)
-        else:
-            result = _simulate(prepared)
+        result = _simulate(prepared) if job.engine == "inprocess" else _run_networked(prepared, job)
         shown = experiment_warnings(prepared.experiment)  # already printed by the runner
         warnings = [w for w in (*run_warnings(prepared), *result.warnings) if w not in shown]
         return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
@@ -116,23 +109,19 @@ def _simulate(prepared: Prepared) -> RunResult:
                 closed = simulation.run_round()
                 seconds = time.perf_counter() - started
                 if simulation.record(closed, seconds).metrics:
-                    evaluations.append(CurvePoint.of(session.totals))
+                    evaluations.append(curve_point(session.totals))
         except RoundError as error:
             session.failure = error
         return result_of(session.summary("inprocess", 0.0, {}), evaluations)
 
 
-def _run_over_network(prepared: Prepared, links: Links, out: Path | None) -> RunResult:
-    network: AbstractContextManager[Network | None] = nullcontext()
-    if links.need_namespaces:
-        count = process_count(prepared.experiment)
-        network = shaped_network(count, links.uplink, links.downlink)
-    with TemporaryDirectory() as scratch, network as joined:
-        directory = out or Path(scratch)
-        # The directory is named after the job, which runs only if it has no stored result.
-        run_prepared(
-            prepared, directory, "processes", 1, lambda _: None, network=joined, overwrite=True
-        )
+def _run_networked(prepared: Prepared, job: Job) -> RunResult:
+    links = job.links
+    shaped = shaped_network(process_count(prepared.experiment), links.uplink, links.downlink)
+    with TemporaryDirectory() as scratch, shaped if links.need_namespaces else nullcontext() as net:
+        directory = job.out or Path(scratch)
+        # Overwriting is safe: a job runs only if it has no stored result.
+        run_prepared(prepared, directory, "processes", network=net, overwrite=True)
         return read_run(directory)[1]
 
 
@@ -149,64 +138,45 @@ def run_jobs(submit: Submit, jobs: Sequence[Job], done: Callable[[Job, RunResult
 
 @contextmanager
 def worker_processes(count: int) -> Iterator[Submit]:
-    """Local worker processes; they are terminated immediately if the block raises."""
-    workers = _Workers(count)
-    threads = ThreadPoolExecutor(count)  # each thread drives one process
-    try:
-        yield lambda job: threads.submit(workers.compute, job)
-    except BaseException:
-        workers.terminate()
-        raise
-    finally:
-        threads.shutdown(cancel_futures=True)
-        workers.shutdown()
+    """Local worker processes, each pinned to its share of the cores.
 
-
-class _Workers:
-    """One worker process per thread that calls `compute`, each pinned to its share of the cores.
-
-    A single pool would not do: if one of its processes dies, all of its jobs fail.
+    Each process has its own pool, because all jobs of a pool fail if one of its processes dies.
+    The processes are terminated immediately if the block raises.
     """
+    cores, is_terminated = usable_cores(), Event()
+    shares = iter([cores[i::count] or [cores[i % len(cores)]] for i in range(count)])
+    foreign = set(multiprocessing.active_children())  # started by the calling program
+    own = local()  # each thread drives one process
 
-    def __init__(self, count: int) -> None:
-        cores = usable_cores()
-        self._shares = iter([cores[i::count] or [cores[i % len(cores)]] for i in range(count)])
-        self._own = local()
-        self._pools: list[ProcessPoolExecutor] = []
-        self._is_terminated = False
-        self._foreign = set(multiprocessing.active_children())  # started by the calling program
+    def new_pool() -> None:
+        own.cores = getattr(own, "cores", None) or next(shares)
+        context = multiprocessing.get_context("spawn")  # threads do not survive a fork
+        own.pool = ProcessPoolExecutor(1, context, _set_up_worker, (own.cores,))
+        pools.enter_context(own.pool)
 
-    def compute(self, job: Job) -> RunResult:
-        """Run a job in this thread's process, and retry once if the process dies."""
+    def compute_in_process(job: Job) -> RunResult:
         for _ in range(2):
             try:
                 with _main_hidden():  # the first job of a pool starts its process
-                    future = self._pool().submit(compute, job)
+                    future: Future[RunResult] = own.pool.submit(compute, job)
                 return future.result()
             except BrokenProcessPool:
-                del self._own.pool
-                if self._is_terminated:
+                if is_terminated.is_set():
                     break
+                new_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
-    def terminate(self) -> None:
-        self._is_terminated = True
-        for process in set(multiprocessing.active_children()) - self._foreign:
-            process.terminate()
-
-    def shutdown(self) -> None:
-        for pool in self._pools:
-            pool.shutdown()
-
-    def _pool(self) -> ProcessPoolExecutor:
-        if not hasattr(self._own, "cores"):
-            self._own.cores = next(self._shares)
-        if not hasattr(self._own, "pool"):
-            context = multiprocessing.get_context("spawn")  # threads do not survive a fork
-            self._own.pool = ProcessPoolExecutor(1, context, _begin, (self._own.cores,))
-            self._pools.append(self._own.pool)
-        pool: ProcessPoolExecutor = self._own.pool
-        return pool
+    with ExitStack() as pools:
+        threads = ThreadPoolExecutor(count, initializer=new_pool)
+        try:
+            yield lambda job: threads.submit(compute_in_process, job)
+        except BaseException:
+            is_terminated.set()
+            for process in set(multiprocessing.active_children()) - foreign:
+                process.terminate()
+            raise
+        finally:
+            threads.shutdown(cancel_futures=True)
 
 
 @contextmanager
@@ -220,8 +190,8 @@ def _main_hidden() -> Iterator[None]:
             sys.modules["__main__"] = main
 
 
-def _begin(cores: Sequence[int]) -> None:
-    """Set up a worker process: pin it, tie it to its parent, and leave Ctrl-C to the parent."""
+def _set_up_worker(cores: Sequence[int]) -> None:
+    """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
     if hasattr(os, "sched_setaffinity"):  # Linux only
         os.sched_setaffinity(0, cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -248,7 +218,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
     try:
         from distributed import Client
     except ImportError as error:
-        message = "--on requires Dask; install it with: pip install 'comlad[dask]'"
+        message = "--on requires Dask; run pip install 'comlad[dask]'"
         raise ConfigError(message, key="--on", code="not-installed") from error
     try:
         client = Client(f"tcp://{scheduler}", timeout="10s", set_as_default=False)

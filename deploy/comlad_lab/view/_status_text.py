@@ -34,15 +34,13 @@ def status_line(status: RunStatus) -> str:
     layer = "tcp" if "tcp" in status.bytes["up"] else "message"
     up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
     parts = [
-        f"{status.name}: {status.state}, {_progress_text(status)}",
+        f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}",
         *_metrics(status),
         f"up {up}, down {down} ({layer})",
-        _connected_text(status),
-        _claimed_text(status),
+        _devices_text(status),
     ]
     if late := [str(device.device) for device in status.devices if device.late]:
-        more = f" and {len(late) - 10} more" if len(late) > 10 else ""
-        parts.append(f"late: {', '.join(late[:10])}{more}")
+        parts.append(f"late: {_first(late, 10)}")
     parts += _caught_texts(status)
     if faulty := [device for device in status.devices if device.reason and not device.caught]:
         worst = max(faulty, key=lambda device: device.rejected + device.stray)
@@ -88,7 +86,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(status.name, style="bold"),
         Text(status.state, style=_STATE_COLORS.get(status.state, "")),
         ProgressBar(max(status.rounds, 1), status.closed_rounds, width=20),
-        Text(_progress_text(status)),
+        Text(f"round {status.closed_rounds} of {status.rounds}"),
         Text(_time_left(status)),
     )
     faults = [f"{name}: {n}" for kind, name in _FAULT_NAMES.items() if (n := status.faults[kind])]
@@ -99,7 +97,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(),
         *(Text(f"{way:<6}{describe_layers(layers)}") for way, layers in status.bytes.items()),
         Text(),
-        Text("; ".join(filter(None, [_connected_text(status), _claimed_text(status), *faults]))),
+        Text("; ".join([_devices_text(status), *faults])),
     ]
     table = device_table(
         status,
@@ -120,10 +118,6 @@ def _time_left(status: RunStatus) -> str:
     return f"{seconds:.0f} s left" if seconds < 100 else f"{seconds / 60:.0f} min left"
 
 
-def _progress_text(status: RunStatus) -> str:
-    return f"round {status.closed_rounds} of {status.rounds}"
-
-
 def _metrics(status: RunStatus) -> list[str]:
     """The loss, accuracy, speed and latest checkpoint, if the server has sent them."""
     values = {
@@ -135,31 +129,29 @@ def _metrics(status: RunStatus) -> list[str]:
     return [text.format(value) for text, value in values.items() if value is not None]
 
 
-def _connected_text(status: RunStatus) -> str:
-    return f"{status.connected} of {len(status.devices)} devices connected"
-
-
 def _caught_texts(status: RunStatus) -> list[str]:
     """One sentence for each of the first few devices that audits have excluded."""
     texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
     return texts if len(texts) <= 4 else [*texts[:3], f"{len(texts) - 3} more devices excluded"]
 
 
-def _claimed_text(status: RunStatus) -> str:
-    """The range of the metrics that devices report; empty if there are none."""
+def _devices_text(status: RunStatus) -> str:
+    """The number of connected devices, and the range of any metrics that they report."""
+    text = f"{status.connected} of {len(status.devices)} devices connected"
     for name in ("accuracy", "loss"):
         claims = [device.claimed.get(name) for device in status.devices]
         if values := [claim for claim in claims if claim is not None]:
-            return f"devices claim {name} {min(values):.4g} to {max(values):.4g}"
-    return ""
+            return f"{text}; devices claim {name} {min(values):.4g} to {max(values):.4g}"
+    return text
 
 
 def _expiring_text(status: RunStatus) -> str:
     """The certificates that expire soon, earliest first; empty if there are none."""
     soon = time.time() + EXPIRY_WARNING_S
     ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
-    if not ends:
-        return ""
-    shown = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends[:3]]
-    more = f" and {len(ends) - 3} more" if len(ends) > 3 else ""
-    return f"certificates expire: {', '.join(shown)}{more}"
+    dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends]
+    return f"certificates expire: {_first(dates, 3)}" if dates else ""
+
+
+def _first(items: list[str], count: int) -> str:
+    return ", ".join(items[:count]) + f" and {len(items) - count} more" * (len(items) > count)

@@ -10,8 +10,6 @@ from threading import Thread
 from comlad.errors import ConfigError
 from comlad_server.dashboard import Dashboard
 
-__all__ = ["local_dashboard", "open_browser", "show_runs"]
-
 
 def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
     """Serve the dashboard for all runs under a directory until the process is interrupted."""

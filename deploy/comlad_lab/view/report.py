@@ -12,26 +12,24 @@ from typing import Any, NamedTuple
 
 from rich.console import Console
 
-from comlad.config import require, write_ids
+from comlad.config import require
 from comlad.errors import ComladError, ConfigError
 from comlad.runs import RoundRecord, RunReader, RunStatus, device_table, printable, reading
-from comlad_deploy.files import write_text
-from comlad_lab.replay import Replay, replay_run
+from comlad_deploy.files import write_file
+from comlad_lab.replay import replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
 from comlad_server.dashboard import write_page
 
-__all__ = ["report"]
-
 _POLL_S = 0.2
 _MAX_DEVICES = 100
 _SECRET = "not possible: the privacy noise is secret"
-# Limits for report.json and report.txt: an attacker can cause any number of different reasons.
+# The reasons kept in report.json and report.txt. An attacker can cause any number of them.
 _MAX_REASONS, _PRINTED_REASONS = 50, 12
 
 
 class _Reason(NamedTuple):
-    """The replies of one device that were rejected or unexpected for the same reason."""
+    """The replies of one device that were rejected or stray for the same reason."""
 
     device: int
     kind: str  # "rejected" or "stray"
@@ -44,20 +42,14 @@ def report(
     directory: Path,
     out: Path | None = None,
     *,
-    wait_s: float = 0.0,
+    wait: float = 0.0,
     replay: bool = False,
     data: str | None = None,
     as_json: bool = False,
 ) -> None:
-    """Write report.txt, report.json and page.html for a finished run.
-
-    Args:
-        wait_s: How long to wait for the run to end.
-        replay: Replay the run in this process; raises ComladError if the model differs.
-        data: The device data for the replay, as in `with_device_data`.
-    """
-    require(wait_s >= 0, "--wait", wait_s, "must be at least 0")
-    end = time.monotonic() + wait_s
+    """Write report.txt, report.json and page.html; raise ComladError if a replay differs."""
+    require(wait >= 0, "--wait", wait, "must be at least 0")
+    end = time.monotonic() + wait
     while not (directory / "summary.json").exists() and time.monotonic() < end:
         time.sleep(_POLL_S)
     if not (directory / "rounds.jsonl").exists():
@@ -67,11 +59,11 @@ def report(
     reasons = _count_reasons(run.read())
     summary, status = run.ended(), run.status()
     is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
-    repeated = replay_run(run, data) if replay and not is_secret else None
-    outcome = _SECRET if repeated is None else _describe_replay(repeated)
+    replayed = replay_run(run, data) if replay and not is_secret else None
+    outcome = _SECRET if replayed is None else str(replayed)
     with reading(directory / "summary.json"):
         text = _text(summary, status, reasons, outcome if replay else None)
-    write_text(out / "report.txt", text)
+    write_file(out / "report.txt", text)
     page = write_page(directory, out=out)
     contents = {
         "name": status.name,
@@ -79,14 +71,14 @@ def report(
         **summary,
         "by_device": status.to_json()["devices"],
         "reasons": [reason._asdict() for reason in reasons],
-        **({} if repeated is None else {"replay": asdict(repeated)}),
+        **({} if replayed is None else {"replay": asdict(replayed)}),
         **({"replay": {"equal": None, "reason": _SECRET}} if replay and is_secret else {}),
         "page": str(page),
     }
     encoded = json.dumps(contents, indent=2)
-    write_text(out / "report.json", encoded + "\n")
-    print(encoded if as_json else f"{text}\n{page}")
-    if repeated is not None and not repeated.equal:
+    write_file(out / "report.json", encoded + "\n")
+    print(encoded if as_json else f"{text}\ndashboard: {page}")
+    if replayed is not None and not replayed.equal:
         message = f"the replay of {directory} produced a different model"
         raise ComladError(message, code="mismatch")
 
@@ -125,21 +117,6 @@ def _text(
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
-def _describe_replay(replay: Replay) -> str:
-    text = "in one process"
-    if replay.absences:
-        text += f", omitting the {replay.absences} missing or rejected replies"
-    if replay.equal:
-        return f"{text}: the same model, bit for bit"
-    text += f": A DIFFERENT MODEL, sha256 {replay.model_sha256}"
-    if replay.decoding:
-        text += f"; {replay.decoding}"
-    if replay.changed_data:
-        devices = write_ids(replay.changed_data)
-        text += f"; the sample counts of devices {devices} have changed since the run"
-    return text
-
-
 def _bytes_table(summary: Mapping[str, Any]) -> Table:
     """The traffic of all devices by layer and direction: in total, and per round and device."""
     divisor = summary["rounds"] * devices_in_a_round(summary)
@@ -151,11 +128,11 @@ def _bytes_table(summary: Mapping[str, Any]) -> Table:
             count = summary["bytes"][direction][layer]
             row += [f"{count:,}", f"{count / divisor:,.0f}" if divisor else "–"]
         for direction in ("up", "down"):
-            joining = setup.get(direction, {}).get(layer)
-            row.append("–" if joining is None else f"{joining:,}")
+            before = setup.get(direction, {}).get(layer)
+            row.append("–" if before is None else f"{before:,}")
         rows.append(row)
     headings = ["\nlayer", "up:\ntotal", "per round\nand device"]
-    headings += ["down:\ntotal", "per round\nand device", "joining:\nup", "\ndown"]
+    headings += ["down:\ntotal", "per round\nand device", "setup:\nup", "\ndown"]
     return Table(headings, rows)
 
 
@@ -163,6 +140,5 @@ def _reasons_table(reasons: Iterable[_Reason]) -> Table:
     rows = []
     for device, kind, reason, times, (first, last) in reasons:
         rounds = f"{first}" if first == last else f"{first}–{last}"
-        label = "unexpected" if kind == "stray" else kind
-        rows.append([f"{label}: {printable(reason)}", str(device), str(times), rounds])
+        rows.append([f"{kind}: {printable(reason)}", str(device), str(times), rounds])
     return Table(["reason", "device", "times", "rounds"], rows)

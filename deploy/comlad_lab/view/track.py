@@ -11,13 +11,11 @@ from select import select
 from socket import socket
 from typing import Any
 
-from comlad.config import read_toml, unreadable
+from comlad.config import read_toml
 from comlad.errors import ConfigError
-from comlad.runs import REPLY_KINDS, RunReader, read_summary
+from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading
 from comlad_lab.view.trackers import Kind, TrackedRun, check_installed, open_tracker
 from comlad_server.side_process import SideProcess, run_beside
-
-__all__ = ["track", "tracked"]
 
 logger = logging.getLogger(__name__)
 
@@ -35,15 +33,18 @@ WaitForEnd = Callable[[float], bool]
 def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None:
     """Log runs, or every run of a study, to a tracker.
 
-    With `follow`, keep logging a run until it ends, even while it is stopped but resumable.
+    With `follow`, keep logging until the run ends; a stopped run may still be resumed.
     """
     check_installed(kind, "--to")
     for directory in directories:
         if not any((directory / name).exists() for name in ("rounds.jsonl", "results.json")):
             raise ConfigError(f"{directory} contains neither a run nor a study", code="unreadable")
     for directory in directories:
-        if (directory / "results.json").exists():
-            for run, evaluations in _read_study(directory):
+        if (file := directory / "results.json").exists():
+            with reading(file):
+                study = json.loads(file.read_text("utf-8"))
+                runs = [_read_study_run(study["name"], run, file) for run in study["runs"]]
+            for run, evaluations in runs:
                 _write(kind, run, evaluations)
         else:
             track_run(directory, kind, _wait_for(directory) if follow else lambda seconds: True)
@@ -87,14 +88,11 @@ def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
 
 
 def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -> None:
-    tracker = open_tracker(kind, run)
-    print(f"{kind}: logging {run.name} to {tracker.location}", flush=True)
-    try:
+    with open_tracker(kind, run) as (location, log):
+        print(f"{kind}: logging {run.name} to {location}", flush=True)
         for values in rounds:
             others = {_grouped(name): value for name, value in values.items() if name != "rounds"}
-            tracker.log(int(values["rounds"]), others)
-    finally:
-        tracker.close()
+            log(int(values["rounds"]), others)
 
 
 def _grouped(name: str) -> str:
@@ -140,33 +138,15 @@ def _wait_for(directory: Path) -> WaitForEnd:
     return wait
 
 
-def _read_study(directory: Path) -> list[tuple[TrackedRun, list[dict[str, float]]]]:
-    """Each run of a study, with its values at each evaluation named as in `Totals.row`."""
-    file = directory / "results.json"
-    try:
-        study = json.loads(file.read_text("utf-8"))
-        return [_read_study_run(study["name"], run, file) for run in study["runs"]]
-    except (OSError, UnicodeDecodeError) as error:
-        raise unreadable(file, error) from error
-    except (KeyError, TypeError, ValueError) as error:
-        message = f"{file} was not written by comlad study ({error!r})"
-        raise ConfigError(message, code="unreadable") from error
-
-
 def _read_study_run(
     study: str, run: Mapping[str, Any], file: Path
 ) -> tuple[TrackedRun, list[dict[str, float]]]:
+    """A run of a study, with its values at each evaluation named as in `Totals.row`."""
     name = ", ".join([*run["labels"].values(), f"seed {run['seed']}"])
     parameters = {"study": study, **run["labels"], "seed": run["seed"]}
     directory = file.parent / "tensorboard" / name.replace("/", "|")
-    columns = {
-        key: [math.nan if x is None else x for x in of] for key, of in run["metrics"].items()
-    }
-    columns |= {
-        "rounds": run["rounds"],
-        "up_message_bytes": run["uplink"],
-        "seconds": run["seconds"],
-    }
+    columns = {key: [math.nan if x is None else x for x in v] for key, v in run["metrics"].items()}
+    columns.update(rounds=run["rounds"], up_message_bytes=run["uplink"], seconds=run["seconds"])
     rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
     return TrackedRun(name, parameters, directory, file.stat().st_mtime), rows
 

@@ -11,14 +11,13 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from comlad.config import WATCHER, check_address, is_loopback, read_keys
-from comlad.errors import ComladError, ConfigError
+from comlad.config import WATCHER, check_address
+from comlad.errors import ComladError
 from comlad.runs import RunState, RunStatus
 from comlad.v1 import watch_pb2 as pb
+from comlad_device.cli import key_directory
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_lab.view._status_text import Show, live_table, status_line
-
-__all__ = ["WatchError", "watch"]
 
 _METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
 # STOPPED is not final: another server may resume the run.
@@ -39,26 +38,9 @@ def watch(
     once: bool = False,
     as_json: bool = False,
 ) -> None:
-    """Show the status of a run until it ends; waits for a server that has not started yet.
-
-    Args:
-        keys: The directory with the watcher's certificate, or with all certificates.
-        insecure: Allow a connection to another machine without TLS.
-        once: Show one status and return.
-    """
-    check_address("watch", server)
-    if keys is not None and insecure:
-        raise ConfigError(
-            "--insecure cannot be used with --keys", key="--insecure", code="conflict"
-        )
-    if keys is None and not insecure and not is_loopback(server):
-        raise ConfigError(
-            f"{server} is a remote server: pass --keys DIR to connect with TLS, or --insecure if "
-            "you trust the whole network",
-            key="--keys",
-            code="missing",
-        )
-    keys = None if keys is None else read_keys(keys, WATCHER).directory
+    """Show the status of a run until it ends; waits for a server that has not started yet."""
+    check_address("the server address", server)
+    keys = key_directory(server, keys, WATCHER, insecure=insecure)
     with _display(as_json, once) as show:
         last = asyncio.run(_follow(server, keys, show, once=once))
     if last.state == RunState.FAILED and not once:

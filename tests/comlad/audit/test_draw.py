@@ -4,7 +4,7 @@ from collections import Counter
 from math import inf, nan
 
 import pytest
-from bench.audits import rounds_until_all_are_out
+from bench.audits import rounds_to_exclude_all
 from samples import fresh_rng
 
 from comlad.audit import Audit, Draw, expected_rounds
@@ -39,7 +39,7 @@ def test_draws_more_at_the_end(rounds_left: int, share: float) -> None:
 
 def test_needs_the_rounds_of_the_formula() -> None:
     rng = fresh_rng()
-    rounds = [rounds_until_all_are_out(10, 3, 0.5, rng) for _ in range(500)]
+    rounds = [rounds_to_exclude_all(10, 3, 0.5, rng) for _ in range(500)]
 
     assert expected_rounds(10, 3, 0.5) == pytest.approx(2 * (10 / 3 + 9 / 2 + 8))
     assert sum(rounds) / 500 == pytest.approx(expected_rounds(10, 3, 0.5), rel=0.1)

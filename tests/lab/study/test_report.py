@@ -24,10 +24,9 @@ from comlad_lab.study import (
     Study,
     StudyResults,
     _runner,
-    run_study,
-    tabulate_runs,
 )
 from comlad_lab.study._cells import Cells
+from comlad_lab.study._command import run_study, tabulate_runs
 from comlad_lab.study._result_tables import to_latex
 
 PNG = b"\x89PNG"

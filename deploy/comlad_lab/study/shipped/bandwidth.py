@@ -9,14 +9,11 @@ from typing import Any
 from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment_file, write_experiment
-from comlad_lab.study import Changes, RunOptions, Study, finish_study
-from comlad_lab.study.shipped import study_file
-
-__all__ = ["bandwidth", "bandwidth_study"]
+from comlad_lab.study import Changes, RunOptions, Study, study_file
+from comlad_lab.study._command import finish_study
 
 
 def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
-    """Run the study that `bandwidth_study` builds, then write and print the results."""
     finish_study(bandwidth_study(**options), RunOptions(), out, as_json, "comlad bandwidth")
 
 
@@ -35,24 +32,22 @@ def bandwidth_study(
     distinct = len({*uplinks}) == len(uplinks)
     require(distinct, "--uplink", ",".join(uplinks), "must not repeat a rate")
     if target is not None and not has_rates:
-        raise ConfigError(
-            "--target requires --uplink or --downlink", key="--target", code="conflict"
-        )
+        message = "--target requires --uplink or --downlink"
+        raise ConfigError(message, key="--target", code="conflict")
     finite = target is None or math.isfinite(target)
     require(finite, "--target", target, "must be a finite number")
     changes = Changes([] if rounds is None else [f"rounds={rounds}"], seed=seed)
     study = changes.read(study_file("links" if has_rates else "bandwidth"))
-    axes = dict(study.axes)
+    axes, unlimited = dict(study.axes), {"network": {"namespaces": True}}
     if files:
         axes["method"], seeds = _methods(files, changes)
         study = replace(study, experiment={}, text="", seeds=seeds)
     if has_rates:
-        axes["link"] = {"unlimited": {"network": {"namespaces": True}}, **_links(uplinks, downlink)}
+        axes["link"] = {"unlimited": unlimited, **_links(uplinks, downlink)}
         table = replace(study.tables[0], target="common" if target is None else target)
         study = replace(study, tables=(table,))
     elif namespaces:
-        network = {"network": {"namespaces": True}}
-        study = replace(study, experiment={**study.experiment, **network})
+        study = replace(study, experiment={**study.experiment, **unlimited})
     return replace(study, axes=axes)
 
 

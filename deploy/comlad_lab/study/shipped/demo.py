@@ -4,17 +4,15 @@ from pathlib import Path
 from textwrap import fill
 
 from comlad.config import require
-from comlad_lab.study import Changes, Runner, RunOptions, finish_study
-from comlad_lab.study.shipped import study_file
+from comlad_lab.study import Changes, RunOptions, study_file
+from comlad_lab.study._command import finish_study
+from comlad_lab.study._runner import Runner
 from comlad_lab.view.browser import local_dashboard
 from comlad_server.dashboard import write_page
 
-__all__ = ["demo"]
-
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
-    """Run every method, then write and print the results."""
-    require(1 <= rounds < 2**32, "--rounds", rounds, "must be at least 1")
+    require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
     study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True)
     if not as_json:

@@ -1,6 +1,6 @@
 """Figures 2 and 3 of the LAD paper: the error term (33) of Com-LAD as a function of δ and of d."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from math import comb, log2
@@ -10,15 +10,10 @@ from typing import Any
 from scipy.optimize import brentq
 
 from comlad_lab.figures import COLORS, drawing
-from comlad_lab.study.shipped.lad_theory import (
-    Bounds,
-    Parameters,
-    baseline_error,
-    smallest_useful_load,
-)
+from comlad_lab.study.shipped.lad_theory import Bounds
 
-_PARAMETERS = Parameters(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
-_COMPRESSION = 0.5
+_PAPER = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
+_LOADS = range(1, _PAPER.devices + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +31,7 @@ class TheoryFigure:
 
     Args:
         axis: The label of the x axis.
-        variable: The name of the x column in the CSV file.
+        variable: The field of `Bounds` that varies.
         shown: The x values that are marked with a dot.
     """
 
@@ -45,7 +40,6 @@ class TheoryFigure:
     setting: str
     axis: str
     variable: str
-    values: Sequence[float]
     bounds: Sequence[Bounds]
     shown: Sequence[float]
     facts: Sequence[Fact]
@@ -55,7 +49,7 @@ class TheoryFigure:
 def fig2() -> TheoryFigure:
     """The error term as a function of δ, for d = 5."""
     values = [step / 20 for step in range(101)]
-    bounds = [Bounds(replace(_PARAMETERS, delta=value)) for value in values]
+    bounds = [replace(_PAPER, delta=value) for value in values]
     errors = [bound.error_order() for bound in bounds]
     holds = _increases(errors)
     return TheoryFigure(
@@ -66,7 +60,6 @@ def fig2() -> TheoryFigure:
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
         axis="δ of the compressor (Definition 2)",
         variable="delta",
-        values=values,
         bounds=bounds,
         shown=[0, 0.5, 1, 2, 3, 4, 5],
         facts=[
@@ -89,13 +82,10 @@ def fig2() -> TheoryFigure:
 
 def fig3() -> TheoryFigure:
     """The error term as a function of d, for δ = 0.5."""
-    parameters = replace(_PARAMETERS, delta=_COMPRESSION)
-    loads = list(range(1, parameters.devices + 1))
-    bounds = [Bounds(replace(parameters, load=load)) for load in loads]
+    bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
     errors = [bound.error_order() for bound in bounds]
     holds = _increases(errors[::-1])
     feasible = sum(bound.applies for bound in bounds)
-    least = bounds[-1]
     return TheoryFigure(
         key="fig3",
         title="The error term falls with redundancy"
@@ -104,7 +94,6 @@ def fig3() -> TheoryFigure:
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
         axis="d, gradients that each device computes",
         variable="load",
-        values=loads,
         bounds=bounds,
         shown=[1, 5, 10, 20, 50, 100],
         facts=[
@@ -114,13 +103,12 @@ def fig3() -> TheoryFigure:
                 f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
                 f"{errors[-1]:.4g} at d = 100; monotone: {'yes' if holds else 'no'}",
             ),
-            _threshold(),
-            _vanishes(),
+            *_facts_without_compression(),
         ],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
             f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
-            f"{_root(least):.4f} and 1/N = {1 / parameters.devices:g}. For the others nothing is "
+            f"{_root(bounds[-1]):.4f} and 1/N = {1 / _PAPER.devices:g}. For the others nothing is "
             "proven, which does not mean that training fails.",
             "With δ > 0 the error term does not vanish at d = N. That it falls like 1/√d is a "
             "property of the bound: the exact compression error, "
@@ -133,14 +121,14 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
     """The rows of the CSV file."""
     return [
         {
-            figure.variable: value,
+            figure.variable: getattr(bound, figure.variable),
             "kappa1": bound.constants[0],
             "kappa2": bound.constants[1],
             "error": bound.error_order(),
             "sqrt_kappa_kappa2": _root(bound),
             "theorem_applies": bound.applies,
         }
-        for value, bound in zip(figure.values, figure.bounds, strict=True)
+        for bound in figure.bounds
     ]
 
 
@@ -148,21 +136,20 @@ def draw_theory(path: Path, figure: TheoryFigure) -> None:
     """Plot the error term and annotate some of its points."""
     with drawing(path, (7.2, 3.8)) as canvas:
         axes = canvas.subplots()
+        values = [getattr(bound, figure.variable) for bound in figure.bounds]
         errors = [bound.error_order() for bound in figure.bounds]
         color = COLORS[3]
         below = -13 if errors[-1] > errors[0] else 5  # labels on the concave side
-        axes.plot(figure.values, errors, color=color, linewidth=1.8)
-        for value, error in zip(figure.values, errors, strict=True):
+        axes.plot(values, errors, color=color, linewidth=1.8)
+        for value, error in zip(values, errors, strict=True):
             if value in figure.shown:
                 axes.plot(value, error, "o", color=color, markersize=5, clip_on=False)
                 offset = (5, below)
                 axes.annotate(
                     f"{error:.0f}", (value, error), offset, textcoords="offset points", color=color
                 )
-        axes.set_xlabel(figure.axis)
-        axes.set_ylabel("error term (33), κ₁√κ / √κ₂")
-        axes.set_ylim(0, None)
-        axes.set_xlim(0, max(figure.values))
+        axes.set(xlabel=figure.axis, xlim=(0, max(values)))
+        axes.set(ylabel="error term (33), κ₁√κ / √κ₂", ylim=(0, None))
 
 
 def _overhead() -> Fact:
@@ -176,41 +163,31 @@ def _overhead() -> Fact:
     )
 
 
-def _threshold() -> Fact:
-    """The smallest load at which LAD beats aggregation without redundancy, by (35) and (36)."""
-    helped = [
-        load
-        for load in range(1, 101)
-        if Bounds(replace(_PARAMETERS, load=load)).simplified_error() < baseline_error(_PARAMETERS)
-    ]
-    return Fact(
+def _facts_without_compression() -> Iterator[Fact]:
+    """Compare LAD with robust aggregation without redundancy, using (35) and (36)."""
+    errors = [replace(_PAPER, load=load).simplified_error() for load in _LOADS]
+    helped = [load for load in _LOADS if errors[load - 1] < _PAPER.baseline_error()]
+    yield Fact(
         "Without compression the error of LAD, (35), is below that of robust aggregation without "
         "redundancy, (36), for d ≥ 3",
         helped == list(range(3, 101)),
         f"(35) < (36) from d = {helped[0]}; the formula gives d ≥ "
-        f"{smallest_useful_load(_PARAMETERS):.4g}",
+        f"{_PAPER.smallest_useful_load():.4g}",
     )
-
-
-def _vanishes() -> Fact:
-    simplified = [
-        Bounds(replace(_PARAMETERS, load=load)).simplified_error() for load in range(1, 101)
-    ]
-    return Fact(
+    yield Fact(
         "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
-        _increases(simplified[::-1]) and simplified[-1] == 0,
-        f"{simplified[0]:.4g} at d = 1, {simplified[19]:.4g} at d = 20, {simplified[-1]:g} at "
-        "d = 100",
+        _increases(errors[::-1]) and errors[-1] == 0,
+        f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, {errors[-1]:g} at d = 100",
     )
 
 
 def _feasible_delta() -> float:
     """The largest δ for which the theorem applies at d = 5."""
-    return float(brentq(lambda delta: Bounds(replace(_PARAMETERS, delta=delta)).margin, 0, 1))
+    return float(brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1))
 
 
 def _root(bound: Bounds) -> float:
-    return 1 / bound.parameters.devices - bound.margin
+    return 1 / bound.devices - bound.margin
 
 
 def _increases(values: Sequence[float]) -> bool:

@@ -5,8 +5,6 @@ from numpy.typing import NDArray
 
 from comlad_lab.study import Comparison, RunResult, StudyResults
 
-__all__ = ["Losses", "relative_loss"]
-
 
 def relative_loss(run: RunResult) -> float:
     """F(x_T) / F(x_0)."""

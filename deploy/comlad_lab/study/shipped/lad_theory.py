@@ -12,12 +12,10 @@ from dataclasses import dataclass
 
 from comlad.config import require
 
-__all__ = ["Bounds", "Parameters", "baseline_error", "coverage_imbalance", "smallest_useful_load"]
-
 
 @dataclass(frozen=True, slots=True)
-class Parameters:
-    """The parameters of the bounds.
+class Bounds:
+    """The bounds of Theorem 1 (Com-LAD). For δ = 0, it reduces to Theorem 2 (LAD).
 
     Args:
         devices: N, the number of devices and of subsets.
@@ -45,29 +43,19 @@ class Parameters:
             value = getattr(self, name)
             require(0 <= value < math.inf, name, value, "must be finite and at least 0")
 
-
-@dataclass(frozen=True, slots=True)
-class Bounds:
-    """Theorem 1 (Com-LAD). For δ = 0 it reduces to Theorem 2 (LAD)."""
-
-    parameters: Parameters
-
     @property
     def constants(self) -> tuple[float, float]:
         """κ1 and κ2, from (21) and (22)."""
-        parameters = self.parameters
-        n, h, d = parameters.devices, parameters.honest, parameters.load
-        imbalance = coverage_imbalance(n, h, d)
-        beta_squared = parameters.beta**2
-        compression = (1 / h + 1) * 4 * parameters.delta / d
-        kappa1 = n * beta_squared * compression + 4 * beta_squared * (n - d) * n / (d * h * (n - 1))
-        kappa2 = (compression + 4 * imbalance) / n
+        n, h, d = self.devices, self.honest, self.load
+        compression = (1 / h + 1) * 4 * self.delta / d
+        kappa1 = n * self.beta**2 * compression + 4 * self.beta**2 * (n - d) * n / (d * h * (n - 1))
+        kappa2 = (compression + 4 * coverage_imbalance(n, h, d)) / n
         return kappa1, kappa2
 
     @property
     def margin(self) -> float:
         """1/N − √(κ κ2), which the theorem requires to be positive."""
-        return 1 / self.parameters.devices - math.sqrt(self.parameters.kappa * self.constants[1])
+        return 1 / self.devices - math.sqrt(self.kappa * self.constants[1])
 
     @property
     def applies(self) -> bool:
@@ -81,7 +69,7 @@ class Bounds:
         is finite even where the theorem does not apply. It is 0 at d = N without compression.
         """
         kappa1, kappa2 = self.constants
-        return kappa1 * math.sqrt(self.parameters.kappa / kappa2) if kappa2 else 0.0
+        return kappa1 * math.sqrt(self.kappa / kappa2) if kappa2 else 0.0
 
     def simplified_error(self) -> float:
         """The error of LAD for large N, (35): β² √(κ (N − d) N / (d H (N − H))).
@@ -89,25 +77,21 @@ class Bounds:
         The paper's typesetting leaves open whether the root covers κ or the whole fraction; only
         the latter gives its threshold for d. The result is infinite without Byzantine devices.
         """
-        parameters = self.parameters
-        n, h, d = parameters.devices, parameters.honest, parameters.load
-        hint = "(35) assumes no compression"
-        require(parameters.delta == 0, "delta", parameters.delta, "must be 0", hint)
+        n, h, d = self.devices, self.honest, self.load
+        require(self.delta == 0, "delta", self.delta, "must be 0", "(35) assumes no compression")
         if n == h:
             return math.inf
-        ratio = parameters.kappa * (n - d) * n / (d * h * (n - h))
-        return parameters.beta**2 * math.sqrt(ratio)
+        ratio = self.kappa * (n - d) * n / (d * h * (n - h))
+        return self.beta**2 * math.sqrt(ratio)
 
+    def baseline_error(self) -> float:
+        """The error of robust aggregation without redundancy, (36): β² κ."""
+        return self.beta**2 * self.kappa
 
-def baseline_error(parameters: Parameters) -> float:
-    """The error of robust aggregation without redundancy, (36): β² κ."""
-    return parameters.beta**2 * parameters.kappa
-
-
-def smallest_useful_load(parameters: Parameters) -> float:
-    """The d above which (35) is below (36): N² / (κ H (N − H) + N)."""
-    n, h = parameters.devices, parameters.honest
-    return n**2 / (parameters.kappa * h * (n - h) + n)
+    def smallest_useful_load(self) -> float:
+        """The d above which (35) is below (36): N² / (κ H (N − H) + N)."""
+        n, h = self.devices, self.honest
+        return n**2 / (self.kappa * h * (n - h) + n)
 
 
 def coverage_imbalance(devices: int, honest: int, load: int) -> float:

@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import require, unknown
-from comlad_deploy.files import to_csv, write_text
-from comlad_lab.study import Changes, Report, RunOptions, complete_study
-from comlad_lab.study.shipped import study_file
+from comlad_deploy.files import to_csv, write_file
+from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
 from comlad_lab.study.shipped.fig2_fig3 import TheoryFigure, draw_theory, fig2, fig3, rows
 from comlad_lab.tables import Table
 
@@ -53,25 +52,22 @@ def reproduce(
     full: bool,
     as_json: bool,
 ) -> None:
-    """Write the figures and print which claims hold; finished runs in `out` are reused."""
     for name in figures:
         if name not in (*FIGURES, "all"):
             raise unknown("figure", name, [*FIGURES, "all"])
     changes, options = _changes(rounds, seeds), RunOptions(jobs, hidden=as_json)
     results = {}
-    for name in FIGURES:
-        if name not in figures and "all" not in figures:
-            continue
+    for name in (each for each in FIGURES if each in figures or "all" in figures):
         if name in _THEORY:
             results[name], section = _theory(_THEORY[name](), out, as_json)
         else:
             files = study_files(name, is_extended={"fig6": extras, "dm21": full}.get(name, False))
             results[name], section = _studies(name, files, changes, options, out)
-        write_text(out / f"{name}.json", json.dumps(results[name], indent=2) + "\n")
-        write_text(out / f"{name}.md", section)
+        write_file(out / f"{name}.json", json.dumps(results[name], indent=2) + "\n")
+        write_file(out / f"{name}.md", section)
     pages = [out / f"{name}.md" for name in FIGURES]  # including those from earlier calls
     sections = [page.read_text("utf-8") for page in pages if page.exists()]
-    write_text(out / "reproduction.md", "\n".join([_HEAD, *sections]))
+    write_file(out / "reproduction.md", "\n".join([_HEAD, *sections]))
     print(json.dumps([*results.values()], indent=2) if as_json else out / "reproduction.md")
 
 
@@ -91,11 +87,9 @@ def study_files(figure: str, is_extended: bool) -> list[Path]:
 
 def _theory(figure: TheoryFigure, out: Path, as_json: bool) -> tuple[dict[str, Any], str]:
     """Write the plot of a formula; returns its JSON results and its Markdown section."""
-    write_text(out / f"{figure.key}.csv", to_csv(rows(figure)))
+    write_file(out / f"{figure.key}.csv", to_csv(rows(figure)))
     draw_theory(out / f"{figure.key}.png", figure)
-    claims = [
-        [fact.claim, "yes" if fact.holds else "**no**", fact.measured] for fact in figure.facts
-    ]
+    claims = [[x.claim, "yes" if x.holds else "**no**", x.measured] for x in figure.facts]
     lines = [
         f"## Figure {figure.key[-1]}: {figure.title}\n",
         f"{figure.setting}.\n",
@@ -125,8 +119,7 @@ def _studies(
         report.write(directory)
         if not options.hidden:
             report.print(directory)
-        level = 2 if not sections else 3
-        sections.append(report.page(level, f"{study.name}/"))
+        sections.append(report.page(3 if sections else 2, f"{study.name}/"))
         studies[study.name] = report.to_json(curves=False)
         claims += studies[study.name].pop("claims")
         if study.name == figure:

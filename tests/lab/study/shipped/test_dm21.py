@@ -7,9 +7,8 @@ import numpy as np
 import pytest
 from study_samples import made_up, result
 
-from comlad_lab.study import RunResult, read_study
+from comlad_lab.study import RunResult, read_study, study_file
 from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped import study_file
 from comlad_lab.study.shipped.dm21 import final_gradient
 from comlad_lab.study.shipped.dm21_theory import rate, root_mean_gradient, straightness
 

@@ -7,13 +7,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad_lab.study.shipped.lad_theory import (
-    Bounds,
-    Parameters,
-    baseline_error,
-    coverage_imbalance,
-    smallest_useful_load,
-)
+from comlad_lab.study.shipped.lad_theory import Bounds, coverage_imbalance
 
 FIG_2 = {
     0.0: 224.9801116011,
@@ -51,25 +45,25 @@ LAD = {
 }
 
 
-def paper(load: int = 5, delta: float = 0.0) -> Parameters:
-    return Parameters(100, 65, load, 1.5, delta=delta)
+def paper(load: int = 5, delta: float = 0.0) -> Bounds:
+    return Bounds(100, 65, load, 1.5, delta=delta)
 
 
 class TestFigures:
     @pytest.mark.parametrize(("delta", "error"), FIG_2.items())
     def test_2_has_these_values(self, delta: float, error: float) -> None:
-        assert Bounds(paper(delta=delta)).error_order() == pytest.approx(error, rel=1e-12)
+        assert paper(delta=delta).error_order() == pytest.approx(error, rel=1e-12)
 
     @pytest.mark.parametrize(("load", "row"), FIG_3.items())
     def test_3_has_these_values(self, load: int, row: tuple[float, float, float]) -> None:
-        bounds = Bounds(paper(load, 0.5))
+        bounds = paper(load, 0.5)
 
         assert bounds.constants == pytest.approx(row[:2], rel=1e-9)
         assert bounds.error_order() == pytest.approx(row[2], rel=1e-12)
 
     @pytest.mark.parametrize(("load", "error"), LAD.items())
     def test_have_these_values_without_compression(self, load: int, error: float) -> None:
-        assert Bounds(paper(load)).error_order() == pytest.approx(error, abs=5e-5)
+        assert paper(load).error_order() == pytest.approx(error, abs=5e-5)
 
 
 def test_lemma_1_agrees_with_random_tasks() -> None:
@@ -88,7 +82,7 @@ def test_lemma_1_agrees_with_random_tasks() -> None:
 class TestConstants:
     def test_agree_with_their_definitions(self) -> None:
         # N = 4, H = 3, d = 2, δ = 1, β = 2: A = 2 / 72 and (1/H + 1) 4δ/d = 8/3.
-        constants = Bounds(Parameters(4, 3, 2, 1.0, beta=2.0, delta=1.0)).constants
+        constants = Bounds(4, 3, 2, 1.0, beta=2.0, delta=1.0).constants
 
         assert constants == pytest.approx(
             (
@@ -101,22 +95,22 @@ class TestConstants:
 class TestTheorem1:
     @pytest.mark.parametrize("delta", [delta for delta in FIG_2 if delta])
     def test_does_not_apply_in_fig_2_with_compression(self, delta: float) -> None:
-        assert not Bounds(paper(delta=delta)).applies
+        assert not paper(delta=delta).applies
 
     @pytest.mark.parametrize("load", FIG_3)
     def test_does_not_apply_in_fig_3(self, load: int) -> None:
-        assert not Bounds(paper(load, 0.5)).applies
+        assert not paper(load, 0.5).applies
 
     @pytest.mark.parametrize(("load", "applies"), [(3, False), (4, True), (100, True)])
     def test_applies_from_a_load_of_4(self, load: int, applies: bool) -> None:
-        assert Bounds(paper(load)).applies is applies
+        assert paper(load).applies is applies
 
     def test_applies_only_with_little_compression_at_full_load(self) -> None:
         # κκ2 < 1/N² is δ < N / (4κN(1 + 1/H)) at d = N.
         limit = 1 / (4 * 1.5 * (1 + 1 / 65))
 
-        assert Bounds(paper(100, 0.99 * limit)).applies
-        assert not Bounds(paper(100, 1.01 * limit)).applies
+        assert paper(100, 0.99 * limit).applies
+        assert not paper(100, 1.01 * limit).applies
 
 
 class TestSimplifiedError:
@@ -124,22 +118,22 @@ class TestSimplifiedError:
         ("load", "error"), [(1, 2.5549), (2, 1.7974), (3, 1.4601), (5, 1.1193), (20, 0.5136)]
     )
     def test_has_these_values(self, load: int, error: float) -> None:
-        assert Bounds(paper(load)).simplified_error() == pytest.approx(error, abs=5e-5)
+        assert paper(load).simplified_error() == pytest.approx(error, abs=5e-5)
 
     def test_is_below_the_baseline_from_the_threshold_on(self) -> None:
-        assert smallest_useful_load(paper()) == pytest.approx(2.847, abs=5e-4)
-        assert Bounds(paper(2)).simplified_error() > baseline_error(paper()) == 1.5
-        assert Bounds(paper(3)).simplified_error() < 1.5
+        assert paper().smallest_useful_load() == pytest.approx(2.847, abs=5e-4)
+        assert paper(2).simplified_error() > paper().baseline_error() == 1.5
+        assert paper(3).simplified_error() < 1.5
 
     def test_is_0_if_every_device_computes_all_subsets(self) -> None:
-        assert Bounds(paper(100)).simplified_error() == 0
+        assert paper(100).simplified_error() == 0
 
     def test_is_infinite_without_byzantine_devices(self) -> None:
-        assert Bounds(Parameters(10, 10, 2, 1.0)).simplified_error() == math.inf
+        assert Bounds(10, 10, 2, 1.0).simplified_error() == math.inf
 
     def test_refuses_compression(self) -> None:
         with raises("invalid-value", "delta"):
-            Bounds(paper(delta=0.5)).simplified_error()
+            paper(delta=0.5).simplified_error()
 
 
 @pytest.mark.parametrize(
@@ -156,4 +150,4 @@ class TestSimplifiedError:
 )
 def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], key: str) -> None:
     with raises("invalid-value", key):
-        Parameters(*numbers)
+        Bounds(*numbers)

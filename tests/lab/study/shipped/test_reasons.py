@@ -16,8 +16,7 @@ from comlad.engine import (
     plan_round,
 )
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_lab.study import read_study
-from comlad_lab.study.shipped import study_file
+from comlad_lab.study import read_study, study_file
 
 N = 100
 ROUNDS = 20

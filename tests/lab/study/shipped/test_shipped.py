@@ -9,11 +9,10 @@ import pytest
 import comlad_lab.study.shipped
 from comlad.aggregation import PREAGGREGATORS
 from comlad.experiment import read_experiment
-from comlad_lab.study import RunResult, Study, StudyResults, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study, study_file
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._tuning import Choices
-from comlad_lab.study.shipped import study_file
 
 # These are base experiments, not studies.
 NO_STUDIES = {"audits-experiment", "networks-experiment"}
