@@ -135,8 +135,8 @@ def test_decodes_the_mean_of_the_minibatch_gradients_under_attack(
 
     for state, outcome in simulate(prepared, lambda plan, _: plans.append(plan)):
         batch, minibatches = prepared.device_group().tasks(plans[-1]), dict[int, Any]()
-        for subset, samples in zip(batch.subsets.flat, batch.samples or (), strict=True):
-            assert np.array_equal(minibatches.setdefault(int(subset), samples), samples)
+        for k, samples in zip(batch.subsets.flat, batch.samples or (), strict=True):
+            assert np.array_equal(minibatches.setdefault(int(k), samples), samples)
         models = np.tile(batch.model, (9, 1))
         for subset, model in enumerate(models):
             for samples in minibatches[subset].reshape(steps, 2):
