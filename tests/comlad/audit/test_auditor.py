@@ -205,8 +205,8 @@ class TestAnExcludedDevice:
     @pytest.mark.parametrize(("tolerate", "weight"), [(1, 0), (2, 30), (0.3, 29)])
     def test_lowers_the_byzantine_weight(self, tolerate: float, weight: int) -> None:
         prepared = audited(f"devices.tolerate={tolerate}")
-        experiment = prepared.experiment
-        roster = Roster(experiment.devices, 0, prepared.method.aggregator, experiment.weighting)
+        roster = prepared.roster()
+        roster.weigh = prepared.experiment.weighting
         roster.samples = {0: 30, 1: 10, 2: 30, 3: 30, 4: 30}
 
         assert self.tally(roster).f == weight
