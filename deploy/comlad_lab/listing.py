@@ -101,7 +101,7 @@ def list_components(family: str | None, *, as_json: bool, markdown: bool) -> Non
         print(name)
         for component in components:
             parameters = ", ".join(
-                key if value["required"] else f"{key} = {value['default']!r}"
+                key if value["required"] else f"{key} = {json.dumps(value['default'])}"
                 for key, value in component["parameters"].items()
             )
             package = "" if component["package"] == "comlad" else f"  [{component['package']}]"

@@ -2,12 +2,12 @@
 
 import math
 from collections.abc import Callable, Iterable, Mapping
+from itertools import zip_longest
 from pathlib import Path
-from textwrap import wrap
 from typing import Any
 
 from comlad.config import write_ids
-from comlad.privacy import SIMULATED
+from comlad.privacy import describe_guarantee
 from comlad.runs import BYTE_UNITS, Finding, printable
 
 _MAX_RECALLS = 10
@@ -101,17 +101,7 @@ def _hosts(summary: Mapping[str, Any]) -> Rows:
 
 
 def _privacy(summary: Mapping[str, Any]) -> Rows:
-    privacy = summary["privacy"]
-    budget = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
-    yield "privacy", budget.format(**privacy)
-    if "planned" in privacy:
-        plan = "{epsilon:g} over {rounds} rounds".format(**privacy["planned"])
-        yield "", f"an upper bound, because rounds were resent; the plan was {plan}"
-    if privacy["mode"] == "protected":
-        limits = wrap(f"not covered: {'; '.join(privacy['not_covered'])}", 88)
-        yield from (("", line) for line in (f"against {privacy['against']}", *limits))
-    else:
-        yield "", SIMULATED
+    return zip_longest(["privacy"], describe_guarantee(summary["privacy"]), fillvalue="")
 
 
 def _audits(summary: Mapping[str, Any]) -> Rows:

@@ -87,7 +87,7 @@ def test_repeats_the_warnings_of_the_run(tmp_path: Path, caplog: pytest.LogCaptu
 
     comlad(["predict", "out", "wine"])
 
-    assert "ended with: the loss rose" in caplog.text
+    assert "reported: the loss rose" in caplog.text
 
 
 def test_predicts_images_with_and_without_labels(tmp_path: Path) -> None:

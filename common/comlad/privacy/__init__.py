@@ -16,6 +16,7 @@ from comlad.privacy._settings import (
     Privacy,
     check_delta,
     check_guarantee,
+    describe_guarantee,
 )
 
 __all__ = [
@@ -31,6 +32,7 @@ __all__ = [
     "SimulatedMechanism",
     "check_delta",
     "check_guarantee",
+    "describe_guarantee",
     "epsilon_of",
     "mu_of",
     "noisy_gradients",

@@ -4,8 +4,9 @@ A device repeats these checks on the server's Welcome.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from textwrap import wrap
 from typing import Any, Literal, cast
 
 import numpy as np
@@ -198,3 +199,16 @@ def _expected_loss(ratio: float) -> str:
     if ratio > 1:
         return "a large loss or no useful model; try fewer rounds, more records or a smaller model"
     return "a small loss of accuracy" if ratio <= 0.6 else "to lose several points of accuracy"
+
+
+def describe_guarantee(guarantee: Mapping[str, Any]) -> list[str]:
+    """Format the result of `Privacy.guarantee` as lines of a run's summary."""
+    budget = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
+    lines = [budget.format(**guarantee)]
+    if "planned" in guarantee:
+        plan = "{epsilon:g} over {rounds} rounds".format(**guarantee["planned"])
+        lines.append(f"an upper bound, because rounds were resent; the plan was {plan}")
+    if guarantee["mode"] != "protected":
+        return [*lines, SIMULATED]
+    limits = wrap(f"not covered: {'; '.join(guarantee['not_covered'])}", 88)
+    return [*lines, f"against {guarantee['against']}", *limits]
