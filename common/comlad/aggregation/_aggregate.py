@@ -70,23 +70,23 @@ def aggregate(
     aggregation, n = Aggregation.of(aggregator), len(matrix)
     context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
     if weights is None:
-        require(context.f > 0 or f == 0, "f", f, f"must cover at least one of the {n} vectors")
+        require(context.f > 0 or f == 0, "f", f, f"must be 0 or at least 1/{n} with {n} vectors")
     else:
-        context = _weighted(context, aggregation, weights, f, n)
+        weighting = Weighting.of(_sample_counts(weights, n), f, noun="vector", are_measured=True)
+        aggregation.check_weighted()
+        weighting.check(aggregation, "f")
+        context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
     unit, not_finite = "vectors" if weights is None else "samples", ~finite_rows(matrix)
     count = int((not_finite if context.weights is None else context.weights[not_finite]).sum())
     if count > context.f:
-        message = f"NaN or infinity affects {count} of the {unit}, but f allows only {context.f}"
+        message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
         raise ConfigError(message, key="vectors", code="not-finite")
     if warning := aggregation.warning(context.count(matrix), context.f, unit):
         warnings.warn(warning, stacklevel=2)
     return to_type_of(vectors, aggregation(matrix, context))
 
 
-def _weighted(
-    context: Context, aggregation: Aggregation, weights: ArrayLike, f: int | float, n: int
-) -> Context:
-    """Validate the weights of n vectors, and add them and F to the context."""
+def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
     shape = to_array("weights", weights).shape
     require(shape == (n,), "weights.shape", shape, f"must be ({n},)", "give one weight per vector")
     counts = np.asarray(weights).tolist()
@@ -94,7 +94,4 @@ def _weighted(
         if not is_sample_count(count):
             message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
             raise ConfigError(message, key="weights")
-    weighting = Weighting.of(dict(enumerate(map(int, counts))), f, noun="vector", are_measured=True)
-    aggregation.check_weighted()
-    weighting.check(aggregation, "f")
-    return replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
+    return dict(enumerate(map(int, counts)))

@@ -132,7 +132,7 @@ class Aggregation:
         self.check(devices, f)
         for rejected in range(1, f + 1):
             if (reason := self.shortfall(devices - rejected, f - rejected)) is not None:
-                require_enough(f"fails after rejecting {rejected} of {devices} replies: {reason}")
+                require_enough(f"if {rejected} of the {devices} replies are rejected, {reason}")
         if isinstance(self.rule, UsesTrustedDevice):
             trusted = self.rule.trusted
             require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
@@ -196,11 +196,9 @@ class Aggregation:
             vectors, context = component(vectors, context), context.after(len(vectors), n, f)
             assert len(vectors) == n
         if reducer is None:
-            aggregate = self.rule(vectors, context)
-            if (found := np.shape(aggregate)) != vectors.shape[1:]:
-                raise ValueError(
-                    f"{self.rule} returned shape {found}, expected {vectors.shape[1:]}"
-                )
+            aggregate, shape = self.rule(vectors, context), vectors.shape[1:]
+            if (found := np.shape(aggregate)) != shape:
+                raise ValueError(f"{self.rule} returned shape {found}, expected {shape}")
             return np.asarray(aggregate, np.float64)
         if transform is None:
             return by_columns(reducer, vectors)

@@ -92,9 +92,9 @@ class NormThresholding:
         return n - self.kept_count(n, f)
 
     def shortfall(self, n: int, f: int) -> str | None:
-        if n < 1:
-            return unmet(self, "n ≥ 1", n, f)
-        return None if f >= 0 and self.kept_count(n, f) >= 1 else unmet(self, "n > f", n, f)
+        return (
+            None if n >= 1 and f >= 0 and self.kept_count(n, f) >= 1 else unmet(self, "n > f", n, f)
+        )
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)

@@ -75,7 +75,8 @@ class Gaussian:
     relative: bool = True
 
     def __post_init__(self) -> None:
-        require(0 <= self.deviation < np.inf, "deviation", self.deviation, "must be in [0, inf)")
+        is_valid = 0 <= self.deviation < np.inf
+        require(is_valid, "deviation", self.deviation, "must be finite and at least 0")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.deviation > 0 or self.around == "zero":

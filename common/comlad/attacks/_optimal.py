@@ -48,7 +48,7 @@ class _OptimalAttack(ABC):
         require(self.evaluations >= 1, "evaluations", self.evaluations, "must be at least 1")
 
     def check(self, devices: int) -> None:
-        require(2 * self.f < devices, "f", self.f, f"must be less than {devices} / 2")
+        require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
         with error_context("aggregator"):
             self.aggregator.check_run(devices, self._tolerated)
 

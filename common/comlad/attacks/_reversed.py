@@ -163,7 +163,8 @@ class NormHiding:
         require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def check(self, devices: int) -> None:
-        require(2 * (self.f or 0) < devices, "f", self.f, f"must be less than {devices} / 2")
+        f = self.f or 0
+        require(2 * f < devices, "f", f, f"must be under half of the {devices} devices")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         norms, n = np.sort(view.honest_vectors.norms), view.participants or view.device_count

@@ -65,7 +65,8 @@ class Shift:
         weights = [getattr(self, name) for name in self.DIRECTIONS]
         for name, weight in zip(self.DIRECTIONS, weights, strict=True):
             require(np.isfinite(weight), name, weight, "must be a finite number")
-        require(any(weights), "mean", self.mean, "must be nonzero", "all other weights are 0")
+        if not any(weights):
+            raise ConfigError(f"one of {', '.join(self.DIRECTIONS)} must be nonzero", key="mean")
         if self.adapt and self.aggregator is None:
             raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
         require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")

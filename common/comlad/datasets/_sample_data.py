@@ -20,7 +20,7 @@ from comlad.datasets._encoding import (
 )
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed
-from comlad.datasets._sources import read_samples, resolve_data
+from comlad.datasets._sources import NAMED, read_samples
 from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.errors import ConfigError
@@ -140,7 +140,7 @@ class SampleData:
             return
         for key, default in (("label", "label"), ("owner", None)):
             if getattr(self, key) != default and not is_table_file(self.data):
-                raise _conflict(key, "requires that data is a CSV, TSV or Parquet file")
+                raise _conflict(key, "can only be set if data is a CSV, TSV or Parquet file")
         self._forbid(self.DEVICE_KEYS, 'can only be set with data = "devices"')
 
     def _forbid(self, keys: tuple[str, ...], reason: str) -> None:
@@ -163,7 +163,7 @@ class SampleData:
 
     def _check_device_keys(self) -> None:
         reason = 'cannot be combined with data = "devices"'
-        self._forbid(("owner", "split", "split_among", "sizes"), f"{reason}: it is already split")
+        self._forbid(("owner", "split", "split_among", "sizes"), reason)
         if self.weights == "scaled":
             raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
         columns, shape = self.columns, self.shape
@@ -173,7 +173,7 @@ class SampleData:
             "numeric class_weights": self.class_weights == "balanced",
         }
         if self.test is None and (missing := " and ".join(filter(needed.get, needed))):
-            message = f'data = "devices" needs a description of the data: set test, or {missing}'
+            message = f'data = "devices" requires either a test set (test), or {missing}'
             raise ConfigError(message, key="test", code="missing")
         if columns is not None:
             self._forbid(("shape",), "cannot be combined with columns")
@@ -226,8 +226,9 @@ class SampleData:
 
     def resolve_paths(self, directory: PurePath) -> Self:
         """Resolve the paths in `data` and `test` against `directory`."""
-        data = self.data if self.data == DEVICES else resolve_data(self.data, directory)
-        return replace(self, data=data, test=self.test and resolve_data(self.test, directory))
+        data = self.data if self.data in (DEVICES, *NAMED) else str(directory / self.data)
+        test = str(directory / self.test) if self.test and self.test not in NAMED else self.test
+        return replace(self, data=data, test=test)
 
     def load(self, subsets: int, seed: int) -> Data:
         """Read the samples, split them into subsets, and encode them."""

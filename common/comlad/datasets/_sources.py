@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any
 
 from comlad.config import DEVICE_ID, is_reference, loaded_function
@@ -62,11 +62,6 @@ def read_new_samples(source: str, label: str, columns: Sequence[str] | None) -> 
     return read_samples(source).test_set()
 
 
-def resolve_data(source: str, directory: PurePath) -> str:
-    """Resolve a relative path against `directory`; dataset names stay unchanged."""
-    return source if source in NAMED else str(directory / source)
-
-
 def source_files(source: str) -> list[Path]:
     """The files behind a source: none for a named dataset, the Python file for a function."""
     if source in NAMED:
@@ -96,9 +91,9 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
     check_data(not is_idx_file(path), source, "this is a single IDX file; use its directory")
     if not path.is_file():
         check_data(not path.suffix, source, "the file does not exist", "unreadable")
-        hint = "".join(f"did you mean {x!r}? " for x in get_close_matches(path.name, NAMED, n=1))
-        choices = f"{hint}give a path or one of {', '.join(sorted(NAMED))}"
-        raise data_error(source, f"no such file or dataset; {choices}", "unknown-name")
+        fix = f"give a path or one of {', '.join(sorted(NAMED))}"
+        hint = "".join(f" (did you mean {x!r}?)" for x in get_close_matches(path.name, NAMED, n=1))
+        raise data_error(source, f"no such file or dataset{hint}; {fix}", "unknown-name")
     if path.suffix == ".npz":
         return read_npz(source)
     return read_table(source, label, owner) if is_table_file(source) else read_libsvm(source)

@@ -4,6 +4,7 @@ from comlad.config import Registry
 from comlad.datasets import Arrays, Data
 from comlad.problems._language_model import LanguageModel
 from comlad.problems._least_squares import LeastSquares, RidgeRegression
+from comlad.problems._linear_models import clipped_sum
 from comlad.problems._linear_regression import LinearRegression
 from comlad.problems._logistic_regression import LogisticRegression
 from comlad.problems._neural_network import NeuralNetwork
@@ -21,7 +22,6 @@ from comlad.problems._protocol import (
 )
 from comlad.problems._quadratic import Quadratic
 from comlad.problems._rounding import rounding_bound
-from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
 from comlad.problems._torch import Torch

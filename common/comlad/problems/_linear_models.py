@@ -3,14 +3,13 @@
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from math import prod
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.datasets import Data
 from comlad.problems._protocol import Floats, Indices
-from comlad.problems._sample_clipping import clipped_sum, squared_norms
 from comlad.problems._scores import scores
 from comlad.problems._subsets import SampleObjective, check_shapes
 
@@ -18,6 +17,8 @@ from comlad.problems._subsets import SampleObjective, check_shapes
 _BLOCK = 8192
 # The number of rows to convert at once, which avoids a float64 copy of the whole matrix.
 _ROWS = 4096
+# Added to a sum of squares. It exceeds any loss to underflow, even in a product of two such sums.
+_UNDERFLOW = 1e-150
 
 
 class LinearModelObjective(SampleObjective):
@@ -121,8 +122,6 @@ def row_products(rows: Floats, model: Floats) -> Floats:
     """The dot product of each row with the model, bitwise independent of the other rows."""
     # With @ or einsum, rounding would depend on the number of rows: BLAS processes rows in groups,
     # and einsum splits long rows differently if there are several. A block fits in the cache.
-    if len(model) <= _BLOCK:
-        return cast(Floats, np.add.reduce(rows * model, axis=1))
     result: Floats = np.add.reduce(rows[:, :_BLOCK] * model[:_BLOCK], axis=1)
     for start in range(_BLOCK, len(model), _BLOCK):
         block = slice(start, start + _BLOCK)
@@ -174,3 +173,37 @@ class _ByteFeatures:
     def __matmul__(self, other: Floats) -> Floats:
         starts = range(0, len(self._features), _ROWS)
         return np.concatenate([self[start : start + _ROWS] @ other for start in starts])
+
+
+def squared_norms(rows: Floats) -> Floats:
+    """An upper bound on each row's squared Euclidean norm, up to rounding."""
+    squares: Floats = np.einsum("ij,ij->i", rows, rows)
+    squares += _UNDERFLOW
+    return squares
+
+
+def clipped_sum(
+    features: Floats, derivatives: Floats, clips: Floats, squares: Floats | None = None
+) -> Floats:
+    """Clip the gradients z_j d_jᵀ of m samples and sum them; the result is flat, shape (P K,).
+
+    A gradient whose squared norm is not finite counts as 0. To clip arbitrary gradients, pass them
+    as `features`, with ones of shape (m, 1) as `derivatives`. The server chooses the model and the
+    scales, so the bound holds even if squares overflow or underflow.
+
+    Args:
+        features: z_j, shape (m, P).
+        derivatives: d_j, the derivative of each loss with respect to the K outputs, shape (m, K).
+        clips: The maximum norm of each gradient, shape (m,).
+        squares: The squared norms of the features, if they are already known.
+    """
+    norms = squared_norms(derivatives)
+    norms *= squared_norms(features) if squares is None else squares
+    np.sqrt(norms, out=norms)
+    weighted = derivatives * np.minimum(clips / norms, 1)[:, None]
+    # Avoid copying the features: a server could make one sample overflow and detect the delay.
+    overflows = ~np.isfinite(norms)
+    weighted[overflows] = 0
+    if not np.isfinite(features[overflows]).all():  # `device_arrays` prevents this with a ledger
+        features = np.where(overflows[:, None], 0, features)
+    return (features.T @ weighted).ravel()

@@ -10,9 +10,8 @@ from numpy.typing import NDArray
 
 from comlad.datasets import Data, read_arrays
 from comlad.errors import ConfigError
-from comlad.problems._linear_models import row_products
+from comlad.problems._linear_models import clipped_sum, row_products
 from comlad.problems._protocol import Floats, Indices, Objective
-from comlad.problems._sample_clipping import clipped_sum
 from comlad.problems._subsets import array_error, check_shapes, check_synthetic, required_arrays
 
 
