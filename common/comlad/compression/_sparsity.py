@@ -9,7 +9,7 @@ from functools import lru_cache
 from itertools import groupby, repeat
 from math import lgamma, log
 from operator import attrgetter, getitem
-from typing import Any, cast
+from typing import Any
 
 from numpy.typing import NDArray
 
@@ -71,13 +71,12 @@ class BaseSparsifier:
             payload.indices = own
         return payloads
 
-    def _with_codes(self, payloads: list[Payload], dimension: int) -> list[Payload]:
-        """Add the Rice codes of the indices, unless the server already knows them."""
+    def _with_codes(self, payloads: list[Payload], rows: Rows, dimension: int) -> list[Payload]:
+        """Add the Rice code of each row of indices, unless the server already knows them."""
         if self.mask_scope == "none":
-            codes = encode_rows(
-                as_matrix([cast("Indices", each.indices) for each in payloads]), dimension
-            )
-            for payload, code in zip(payloads, codes, strict=True):
+            for payload, code in zip(
+                payloads, encode_rows(as_matrix(rows), dimension), strict=True
+            ):
                 payload.index_bytes = code
         return payloads
 
@@ -146,15 +145,16 @@ class DataIndependentSparsifier(BaseSparsifier):
         second: SecondStage | None = None,
     ) -> list[Payload]:
         dimension = len(vectors[0])
-        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self, "draw_indices"):
-            payloads = []
-            # A device must finish its random quantization before the next device draws indices.
-            for vector, own in zip(vectors, draws, strict=True):
-                (payload,) = self._sparsify([vector], [own], [self.draw_indices(dimension, own)])
-                payloads.append(second(payload, own) if second else payload)
-        else:
-            payloads = self._sparsify(vectors, draws, self.draw_indices_batch(dimension, draws))
-        return self._with_codes(payloads, dimension)
+        if not second and self.dtype not in TWO_BYTE_TYPES and is_batched(self, "draw_indices"):
+            rows = self.draw_indices_batch(dimension, draws)
+            return self._with_codes(self._sparsify(vectors, draws, rows), rows, dimension)
+        # A device must finish its random quantization before the next device draws its indices.
+        payloads, drawn = [], []
+        for vector, own in zip(vectors, draws, strict=True):
+            drawn.append(self.draw_indices(dimension, own))
+            (payload,) = self._sparsify([vector], [own], drawn[-1:])
+            payloads.append(second(payload, own) if second else payload)
+        return self._with_codes(payloads, drawn, dimension)
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         """The indices of the kept coordinates, ascending."""

@@ -79,7 +79,7 @@ class TopK(BaseSparsifier):
         payloads = self._sparsify(vectors, draws, indices)
         if second is not None:
             payloads = list(map(second, payloads, draws))
-        return self._with_codes(payloads, dimension)
+        return self._with_codes(payloads, indices, dimension)
 
     def read_indices_batch(
         self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
