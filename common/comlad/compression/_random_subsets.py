@@ -38,8 +38,9 @@ def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
 def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
     indices = rng.choice(dimension, count, replace=False, shuffle=False)
     if count < _FEW or count < _FEW_OF_ALL * dimension:
-        indices.sort()
-        return indices
+        narrow = indices.astype(np.uint32)  # sorts twice as fast
+        narrow.sort()
+        return narrow.astype(np.int64)
     chosen = np.zeros(dimension, bool)
     chosen[indices] = True
     return np.flatnonzero(chosen)
