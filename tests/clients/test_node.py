@@ -96,5 +96,5 @@ def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None
         )
 
     assert done.returncode == 1
-    reason = "estimator ef21, values float16"
+    reason = "estimator ef21, dtype float16"
     assert done.stderr == f"device.js: not supported: {reason}\n"

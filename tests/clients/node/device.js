@@ -83,7 +83,7 @@ function sumOverSteps({ gradient, weight }, { count, learning_rate: rate }, x, k
 }
 
 function checkSupport({ problem, coding, estimator, compressors, batch }) {
-  const [{ kind, parameters }] = compressors, { index, values } = JSON.parse(parameters);
+  const [{ kind, parameters }] = compressors, { index, dtype } = JSON.parse(parameters);
   const masks = kind === 'random-sparsification' && ['seeded', 'common'].includes(index);
   const parts = {
     [`problem ${problem.kind}`]: problem.kind in PROBLEMS,
@@ -91,7 +91,7 @@ function checkSupport({ problem, coding, estimator, compressors, batch }) {
     [`coding ${coding.kind}`]: coding.kind === 'cyclic',
     [`estimator ${estimator.kind}`]: estimator.kind === 'plain',
     [`compressor ${kind} with index ${index}`]: ['identity', 'top-k'].includes(kind) || masks,
-    [`values ${values}`]: ['float32', 'float64'].includes(values),
+    [`dtype ${dtype}`]: ['float32', 'float64'].includes(dtype),
     'a chain of compressors': compressors.length === 1,
     minibatches: batch === 0,
   };
