@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from comlad_lab.text import describe_summary, readable_bytes, with_error
+from comlad.runs import FAULTS
+from comlad_lab.text import describe_faults, describe_summary, readable_bytes, with_error
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "evaluation": {"samples": "all"}},
@@ -84,3 +85,8 @@ def test_writes_bytes_with_three_digits(count: int, text: str) -> None:
 )
 def test_rounds_a_mean_to_its_error(mean: float, error: float, text: str) -> None:
     assert with_error(mean, error) == text
+
+
+@pytest.mark.parametrize("kind", FAULTS)
+def test_names_faults_as_the_result_files_do(kind: str) -> None:
+    assert kind in describe_faults(dict.fromkeys([*FAULTS, "strangers"], 0))
