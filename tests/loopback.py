@@ -46,7 +46,7 @@ class LoopbackServer:
         listen: HOST:PORT.
         keys: Directory of the server's and the devices' TLS keys; None disables TLS.
         checkpoint_every: Rounds between two checkpoints; by default there is one at the end.
-        stay_s: As in `ServerOptions`.
+        others: Further fields of `ServerOptions`.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class LoopbackServer:
         listen: str = "127.0.0.1:0",
         keys: Path | None = None,
         checkpoint_every: int = 10**6,
-        stay_s: float | None = 0,
+        **others: Any,
     ) -> None:
         self.out = out
         self.events: list[dict[str, Any]] = []
@@ -67,7 +67,7 @@ class LoopbackServer:
         self._addresses: SimpleQueue[str] = SimpleQueue()
         self._stops: list[Callable[[str], None]] = []
         options = ServerOptions(
-            listen, out, checkpoint_every=checkpoint_every, resume=resume, keys=keys, stay_s=stay_s
+            listen, out, checkpoint_every=checkpoint_every, resume=resume, keys=keys, **others
         )
         self._run = self._start(serve(prepared, options, self._observe, self._stops.append))
         self._run.add_done_callback(lambda _: self._addresses.put(""))  # if it cannot listen

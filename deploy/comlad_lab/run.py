@@ -35,12 +35,8 @@ from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
 from comlad_lab.view.track import tracked
 from comlad_lab.view.trackers import Kind, check_installed
-from comlad_server.checkpoints import (
-    Checkpoints,
-    drop_sent_model,
-    find_checkpoint,
-    with_checkpoint_scales,
-)
+from comlad_server.checkpoint_files import drop_sent_model
+from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
 from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, default_directory, finished_summary
 from comlad_server.result_files import Results

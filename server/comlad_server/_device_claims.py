@@ -15,11 +15,11 @@ class Claims:
     def __init__(self) -> None:
         self.samples: dict[int, int] = {}  # by device id
         self.held_out: dict[int, int] = {}  # of devices that send Reports
-        self.scales: dict[int, Scales] = {}  # of devices that have stated them
+        self.scales: dict[int, Scales] = {}  # of devices that have reported them
         self._metrics: list[ClaimedMetrics] = []
         self._rounds: dict[int, int] = {}  # of the latest metrics of each device
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
-        self._unlike: dict[int, str] = {}
+        self._mismatched: dict[int, str] = {}  # builds that round differently
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
         """Replace the counts and scales that these devices reported earlier."""
@@ -30,12 +30,12 @@ class Claims:
         stated = zip(devices, counts.scales, strict=False)
         self.scales |= {device: scales for device, scales in stated if scales}
 
-    def set_build(self, devices: Sequence[int], build: str, is_unlike: bool) -> bool:
+    def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
         """Record the devices' build and whether it rounds differently; return True if new."""
-        is_new = any(self._builds.get(device) != (build, is_unlike) for device in devices)
-        self._builds |= dict.fromkeys(devices, (build, is_unlike))
-        if is_new and is_unlike:
-            self._unlike |= dict.fromkeys(devices, build)
+        is_new = any(self._builds.get(device) != (build, differs) for device in devices)
+        self._builds |= dict.fromkeys(devices, (build, differs))
+        if is_new and differs:
+            self._mismatched |= dict.fromkeys(devices, build)
         return is_new
 
     def add_metrics(self, metrics: Iterable[ClaimedMetrics], open_round: int) -> None:
@@ -50,7 +50,7 @@ class Claims:
 
     def recorded_in(self, record: RoundRecord) -> RoundRecord:
         """Add the metrics and mismatched builds since the last call to a record."""
-        if self._metrics or self._unlike:
-            record = replace(record, claimed=tuple(self._metrics), unlike=self._unlike)
-            self._metrics, self._unlike = [], {}
+        if self._metrics or self._mismatched:
+            record = replace(record, claimed=tuple(self._metrics), unlike=self._mismatched)
+            self._metrics, self._mismatched = [], {}
         return record

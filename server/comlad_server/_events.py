@@ -19,18 +19,15 @@ Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
 _MAX_IDS = 10
-# The events that are printed on stdout in addition to rounds.
-_PRINTED = (
-    "listening",
-    "metrics",
-    "page",
-    "waiting",
-    "started",
-    "resumed",
-    "caught",
-    "stopped",
-    "finished",
-)
+# The events that are printed on stdout as text.
+_TEXTS = {
+    "listening": "listening on {address}",
+    "page": "dashboard on {url}",
+    "waiting": "still waiting for {devices}",
+    "finished": "finished; results in {directory}",
+}
+# The events that --json prints in addition to rounds.
+_PRINTED = {*_TEXTS, "metrics", "started", "resumed", "caught", "stopped"}
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
 
@@ -61,10 +58,8 @@ class FaultEvents:
         """Emit the open round's faults since the last call."""
         if (number := replies.plan.round) != self._round:
             self._round, self._observed = number, {}
-        for kind, faults in (
-            ("rejected", replies.cohort.rejected.items()),
-            ("stray", replies.stray),
-        ):
+        rejected = replies.cohort.rejected.items()
+        for kind, faults in (("rejected", rejected), ("stray", replies.stray)):
             for device, reason in islice(faults, self._observed.get(kind, 0), None):
                 if kind == "rejected" and device in replies.cohort.excluded:
                     continue
@@ -104,18 +99,15 @@ def format_devices(devices: Sequence[int]) -> str:
     return f"device{'s' * (len(devices) != 1)} {format_ids(devices)}"
 
 
+def format_event(template: str, event: Event) -> str:
+    return template.format_map(event | {"devices": format_devices(event.get("devices", ()))})
+
+
 def _print_json(event: Event) -> None:
     with suppress(BrokenPipeError):  # the run continues without its reader
         print(json.dumps(event), flush=True)
 
 
 def _print_text(event: Event) -> None:
-    match event:
-        case {"event": "listening", "address": address}:
-            print(f"listening on {address}", flush=True)
-        case {"event": "page", "url": url}:
-            print(f"dashboard on {url}", flush=True)
-        case {"event": "waiting", "devices": devices}:
-            print(f"still waiting for {format_devices(devices)}", flush=True)
-        case {"event": "finished", "directory": directory}:
-            print(f"finished; results in {directory}", flush=True)
+    if event["event"] in _TEXTS:
+        print(format_event(_TEXTS[event["event"]], event), flush=True)

@@ -10,7 +10,7 @@ from comlad.experiment import Prepared
 from comlad.runs import printable
 from comlad_server._events import Event
 
-# From this number of parameters on, one gradient per process would delay the first round.
+# With at least this many parameters, one gradient per process would delay the first round.
 _LARGE = 2**22
 
 
@@ -34,8 +34,10 @@ class Fingerprints:
         if not claimed.fingerprint:
             return None
         subset = self._probe.subset_for(devices)
-        if subset not in self._by_subset and await self._was_alike(claimed.build):
-            return None
+        if subset not in self._by_subset and (first := self._first_of_build.get(claimed.build)):
+            first_subset, fingerprint = first
+            if fingerprint == await asyncio.shield(self._by_subset[first_subset]):
+                return None
         if subset not in self._by_subset:
             if self._once_per_build and claimed.build:
                 self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
@@ -48,12 +50,6 @@ class Fingerprints:
             return {"event": "arithmetic_match", **fields}
         return {"event": "arithmetic_mismatch", **fields, "effect": self._effect()}
 
-    async def _was_alike(self, build: str) -> bool:
-        if build not in self._first_of_build:
-            return False
-        subset, claimed = self._first_of_build[build]
-        return claimed == await asyncio.shield(self._by_subset[subset])
-
     async def _compute(self, subset: int) -> bytes:
         async with self._lock:
             return await asyncio.to_thread(self._probe.fingerprint, subset)
@@ -62,9 +58,8 @@ class Fingerprints:
         """Explain how different floating-point rounding affects this experiment."""
         prepared, text = self._prepared, "the run may not be bitwise reproducible"
         if isinstance(prepared.method.coding, DecodableCoding):
-            text += (
-                f"; decoding tolerates relative differences up to {prepared.method.rounding:.0e}"
-            )
+            rounding = prepared.method.rounding
+            text += f"; decoding tolerates relative differences up to {rounding:.0e}"
             stages = chain_stages(prepared.experiment.compressor)
             if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
                 text += ", but if rounding changes what the compressor selects, an honest "

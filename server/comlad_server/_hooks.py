@@ -13,24 +13,24 @@ class ServerHook:
     """The points at which a feature can act. This base class does nothing."""
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
-        """See a stream join, before it receives its Welcome."""
+        """Called when a stream joins, before it receives its Welcome."""
 
     def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
         """Raise MessageError to refuse a process that has sent Ready."""
 
     def sending_round(self, devices: Iterable[int]) -> None:
-        """See that a round is about to be sent to these devices."""
+        """Called before a round is sent to these devices."""
 
     def receive(self, stream: Stream, data: bytes) -> bool:
         """Handle a message and return True if it is meant for this hook.
 
         Raises:
-            MessageError: No honest device would send it, and the stream must be cut off.
+            MessageError: The message violates the protocol, so the stream must be cut off.
         """
         return False
 
     def closed(self, closed: ClosedRound) -> None:
-        """See a round close, before the next one is broadcast."""
+        """Called when a round closes, before the next one is broadcast."""
 
     async def complete(self, closed: ClosedRound) -> None:
         """Finish the work on a closed round before it is recorded. May be called repeatedly."""

@@ -7,7 +7,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from comlad.config import PeerIdentity
@@ -16,7 +16,7 @@ from comlad.errors import MessageError, Status
 
 # The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000
-# The longest time for which rounds do not wait for a straggler, in deadlines.
+# The maximum time for which a straggler is excused, in deadlines.
 _MAX_EXCUSED_DEADLINES = 64
 # Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
 _MAX_CALLS = 4
@@ -41,8 +41,7 @@ class JoinRateLimit:
         return joins + 1
 
 
-@dataclass(frozen=True, slots=True)
-class _Suspension:
+class _Suspension(NamedTuple):
     seconds: float
     end: float
 
@@ -59,7 +58,7 @@ class ExponentialBackoff:
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
         """Suspend the keys that are not already suspended."""
-        self._drop_expired(now)
+        self._last = {k: last for k, last in self._last.items() if last.end > now - self._longest_s}
         for key in keys:
             last = self._last.get(key)
             if last is not None and last.end > now:
@@ -68,7 +67,7 @@ class ExponentialBackoff:
             self._last[key] = _Suspension(seconds, now + seconds)
 
     def remaining(self, keys: Iterable[Hashable], now: float) -> float:
-        """Seconds until none of these is suspended; 0 if none is."""
+        """Seconds until the last suspension of these keys ends."""
         ends = (self._last[key].end for key in keys if key in self._last)
         return max(max(ends, default=now) - now, 0.0)
 
@@ -76,16 +75,12 @@ class ExponentialBackoff:
         """All keys that are suspended, with the seconds that remain."""
         return {key: last.end - now for key, last in self._last.items() if last.end > now}
 
-    def _drop_expired(self, now: float) -> None:
-        for key in [k for k, last in self._last.items() if last.end <= now - self._longest_s]:
-            del self._last[key]
-
 
 class StragglerPolicy:
     """Decides which devices a round waits for.
 
     A device that misses a deadline is excused: rounds close without waiting for it, for one
-    deadline at first and twice as long each further time. A silent device can therefore at most
+    deadline at first and twice as long after each repeat. A silent device can therefore at most
     halve the speed of a run. Its replies are still accepted if they arrive in time.
 
     At most as many devices are excused as a round can spare; more stragglers than that suggest a
@@ -111,8 +106,8 @@ class StragglerPolicy:
     def is_outage(self, disconnected: int) -> bool:
         """Return True if a round should wait for the devices that disconnected during it.
 
-        That is the case if there are several, and more than can be Byzantine. Without a quorum the
-        remaining devices would otherwise train alone, with a lower f.
+        It waits if more than max(f, 1) disconnected and no quorum is set. The remaining devices
+        would otherwise train alone, with a lower f.
         """
         devices = self._devices
         return devices.quorum is None and disconnected > max(devices.tolerated_per_round, 1)
@@ -140,8 +135,7 @@ class RejectionBudget:
 
     def round_sent(self) -> None:
         """Allow a rejection for each device."""
-        due, most = self.due_replies + self._devices, self._most_due
-        self.due_replies = due if due < most else most
+        self.due_replies = min(self.due_replies + self._devices, self._most_due)
 
     def message_received(self, rejections: int) -> None:
         """Charge a message's rejections; raises MessageError if the budget is exhausted."""
@@ -152,9 +146,8 @@ class RejectionBudget:
         self.due_replies -= allowed
         self._left -= rejections - allowed
         if self._left < 0:
-            raise MessageError(
-                "too many stray messages", Status.RESOURCE_EXHAUSTED, code="unexpected"
-            )
+            reason = "too many stray messages"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
 
 
 class CallLimit:
@@ -171,11 +164,8 @@ class CallLimit:
             return
         most = _MAX_CALLS * identity.count
         if self._open[identity] >= most:
-            raise MessageError(
-                f"the certificate of {identity} has reached its limit of {most} concurrent calls",
-                Status.RESOURCE_EXHAUSTED,
-                code="unavailable",
-            )
+            reason = f"the certificate of {identity} is limited to {most} concurrent calls"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
         self._open[identity] += 1
         try:
             yield

@@ -37,7 +37,7 @@ from comlad_server.certificates import (
 logger = logging.getLogger(__name__)
 
 # The interval for polling the files, and the maximum interval between reports of expiry dates.
-_LOOK_S, _REPORT_S = 1.0, 3600.0
+_POLL_S, _REPORT_S = 1.0, 3600.0
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
@@ -62,9 +62,9 @@ class Peers:
         self._joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
         # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
-        self._have_changed = False  # whether the calls changed since the last report
+        self._should_report = False  # set when the expiry dates may have changed
         if self._directory is not None:
-            self._read_list(self._directory)
+            self._read_revocations(self._directory)
             self._caught = read_caught_keys(self._directory)
             for reason in self._caught.values():
                 logger.info("refusing a revoked certificate: %s", reason)
@@ -94,7 +94,7 @@ class Peers:
 
         call.end = cancel
         self._calls.add(call)
-        self._have_changed = True
+        self._should_report = True
         try:
             yield call
         except asyncio.CancelledError:
@@ -104,7 +104,7 @@ class Peers:
             raise reasons[0] from None
         finally:
             self._calls.discard(call)
-            self._have_changed = True
+            self._should_report = True
 
     def note_join(self, devices: Iterable[int], call: Call) -> None:
         self._joined |= dict.fromkeys(devices, call)
@@ -124,12 +124,9 @@ class Peers:
             logger.warning("revoked the certificate of device %d; see %s", finding.device, file)
 
     @asynccontextmanager
-    async def followed(self, observe: Observer) -> AsyncIterator[None]:
+    async def monitoring(self, observe: Observer) -> AsyncIterator[None]:
         """While the block runs, end calls with revoked certificates, and report expiry dates."""
-        if self._directory is None:
-            yield
-            return
-        task = asyncio.create_task(self._follow(self._directory, observe))
+        task = asyncio.create_task(self._monitor(observe))
         try:
             yield
         finally:
@@ -137,20 +134,20 @@ class Peers:
             with suppress(asyncio.CancelledError):
                 await task
 
-    async def _follow(self, directory: Path, observe: Observer) -> None:
+    async def _monitor(self, observe: Observer) -> None:
         seen: FileTimes = ()
         reported_s = -math.inf
-        while True:
+        while (directory := self._directory) is not None:
             if (times := file_times(directory, "ca.pem", "cert.pem", "crl.pem")) != seen:
-                seen, self._have_changed = times, True
-                self._update_list(directory)
+                seen, self._should_report = times, True
+                self._update_revocations(directory)
             now = time.monotonic()
-            if self._have_changed or now - reported_s >= _REPORT_S:
-                self._have_changed, reported_s = False, now
+            if self._should_report or now - reported_s >= _REPORT_S:
+                self._should_report, reported_s = False, now
                 observe({"event": "certificates", "expires": self._expiry_dates(directory)})
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
-    def _read_list(self, directory: Path) -> None:
+    def _read_revocations(self, directory: Path) -> None:
         """Read the list; raises ConfigError if it is invalid or older than the one in use."""
         file, number = directory / "crl.pem", self._revoked.number
         if file_times(directory, file.name) == (None,) and not self._revoked.dates:
@@ -161,11 +158,11 @@ class Peers:
             raise ConfigError(message, key="--keys", code="mismatch")
         self._revoked = newer
 
-    def _update_list(self, directory: Path) -> None:
+    def _update_revocations(self, directory: Path) -> None:
         """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revoked
         try:
-            self._read_list(directory)
+            self._read_revocations(directory)
         except ConfigError as error:
             logger.warning("keeping the old revocation list: %s", error)
         if self._revoked.dates == before.dates:

@@ -1,34 +1,47 @@
-"""Privacy bookkeeping on the server: count the rounds that devices were sent, to report the true ε.
+"""Privacy bookkeeping on the server: count the rounds sent to devices, to report the true ε.
 
 A round that is sent again after a restart of the server or a device gets new noise and spends
-privacy again. Checkpoints and rounds.jsonl forget such rounds, so the count has its own file.
+privacy again. Checkpoints and rounds.jsonl omit such rounds, so the count has its own file.
 """
 
 import os
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from comlad.datasets import is_on_devices
 from comlad.errors import MessageError, Status
+from comlad.experiment import Experiment
 from comlad.privacy import Privacy
 from comlad.wire import ReadyClaims
 from comlad_server._hooks import ServerHook
+from comlad_server.output_directory import SENT_ROUNDS
+from comlad_server.result_files import Results
 
-SENT_ROUNDS = "sent-rounds.txt"
 # The file counts this many rounds in advance, so that few rounds wait for the disk.
 _AHEAD = 15
 
 
-@dataclass(frozen=True)
+def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
+    """Resolve [privacy] mode: "protected" by default if the data stays on the devices."""
+    if (privacy := experiment.privacy) is None:
+        return experiment
+    if simulates:
+        privacy.check_simulated()
+    protects = is_on_devices(experiment.problem) and not simulates
+    return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
+
+
 class PrivacyBookkeeping(ServerHook):
     """Admits only devices that add noise. `sent` counts the rounds of a protected run."""
 
-    privacy: Privacy
-    rounds: int
-    sent: "SentRounds | None"
+    def __init__(self, privacy: Privacy, rounds: int, results: Results) -> None:
+        self.privacy, self.rounds = privacy, rounds
+        recorded = results.rounds + results.repeated_rounds
+        self.sent = SentRounds(results.directory, recorded) if privacy.is_protected else None
 
     def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
         if not claims.adds_noise:
@@ -40,6 +53,10 @@ class PrivacyBookkeeping(ServerHook):
         if self.sent is not None:
             self.sent.add(devices)
 
+    def stop(self) -> None:
+        if self.sent is not None:
+            self.sent.flush()
+
     def summary(self) -> dict[str, Any]:
         return {"privacy": self.privacy.guarantee(self.rounds, self.sent.most if self.sent else 0)}
 
@@ -47,8 +64,7 @@ class PrivacyBookkeeping(ServerHook):
 class SentRounds:
     """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts.
 
-    `recorded` is the number of rounds that are known even if the file was lost. The constructor and
-    `add` raise OSError if the file cannot be written.
+    `recorded`, the number of rounds in rounds.jsonl, is the fallback if the file was lost.
     """
 
     def __init__(self, directory: Path, recorded: int) -> None:
@@ -67,8 +83,8 @@ class SentRounds:
         if self.most > self._written:
             self._write(self.most + _AHEAD)
 
-    def close(self) -> None:
-        """Take back the rounds that were counted in advance."""
+    def flush(self) -> None:
+        """Write the exact count, without the rounds that were counted in advance."""
         with suppress(OSError):  # the bound merely stays higher
             self._write(self.most)
 

@@ -12,7 +12,7 @@ from comlad_server._events import Observer
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results
 
-# Evaluate in a thread if the last evaluation took longer than this; otherwise it is not worth it.
+# Evaluations that take longer than this run in a thread.
 _LONG_EVALUATION_S = 0.005
 
 
@@ -129,28 +129,16 @@ class CheckpointWriter:
         if checkpoints is not None:
             announce(checkpoints.rounds())
 
-    @property
-    def is_writing(self) -> bool:
-        return self._writing is not None and not self._writing.done()
-
     def write_if_due(self, session: Session, *, at_the_end: bool = False) -> None:
         """Start writing a checkpoint if one is due and none is being written."""
-        if not self.is_writing:
-            self._start(session, at_the_end=at_the_end)
-
-    async def write_last(self, session: Session) -> None:
-        """Write a checkpoint of all recorded rounds, unless it already exists."""
-        if self._writing is not None:
-            await self._writing
-        self._start(session, at_the_end=True)
-        if self._writing is not None:
-            await self._writing
-
-    def _start(self, session: Session, *, at_the_end: bool) -> None:
-        checkpoints, rounds = self._checkpoints, self._results.rounds
-        if checkpoints is None or not session.is_resumable:
+        if self._writing is not None and not self._writing.done():
             return
-        if not checkpoints.due(rounds, at_the_end):
+        checkpoints, rounds = self._checkpoints, self._results.rounds
+        if (
+            checkpoints is None
+            or not session.is_resumable
+            or not checkpoints.due(rounds, at_the_end)
+        ):
             return
         snapshot = session.snapshot()
         if snapshot.round != rounds:  # the last round could not be written to rounds.jsonl
@@ -158,6 +146,14 @@ class CheckpointWriter:
         self._announce({*checkpoints.rounds(), snapshot.round})
         checkpoint = Checkpoint(snapshot, self._results.rounds_bytes(), self._totals.to_table())
         self._writing = asyncio.create_task(self._write(checkpoints, checkpoint))
+
+    async def write_last(self, session: Session) -> None:
+        """Write a checkpoint of all recorded rounds, unless it already exists."""
+        if self._writing is not None:
+            await self._writing
+        self.write_if_due(session, at_the_end=True)
+        if self._writing is not None:
+            await self._writing
 
     async def _write(self, checkpoints: Checkpoints, checkpoint: Checkpoint) -> None:
         started, rounds = time.perf_counter(), checkpoint.snapshot.round
@@ -169,6 +165,5 @@ class CheckpointWriter:
             self._observe({"event": "no_checkpoint", "round": rounds, "reason": str(error)})
             return
         seconds = time.perf_counter() - started
-        self._observe(
-            {"event": "checkpoint", "round": rounds, "file": str(path), "seconds": seconds}
-        )
+        fields = {"round": rounds, "file": str(path), "seconds": seconds}
+        self._observe({"event": "checkpoint", **fields})

@@ -5,7 +5,7 @@ import logging
 import math
 import signal
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,9 @@ from comlad.experiment import Prepared
 from comlad.process.grpc_settings import KEEPALIVE_S, check_keepalive
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.runs import RunReader, check_steps
+from comlad.session import Session
+from comlad.wire import encode_finished
+from comlad_server._connections import Connections
 from comlad_server._events import Observer, event_printer
 from comlad_server._late_devices import LateDevices
 from comlad_server._link import LinkCounter
@@ -26,7 +29,12 @@ from comlad_server._service import TrainingService
 from comlad_server._tls import choose_transport, server_credentials
 from comlad_server._training import TrainingRun
 from comlad_server._transport import cannot_listen, connection_limit, transport_options
-from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
+from comlad_server.checkpoints import (
+    Checkpoints,
+    ServerTotals,
+    find_checkpoint,
+    with_checkpoint_scales,
+)
 from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations
 from comlad_server.output_directory import finished_summary
@@ -69,9 +77,7 @@ class ServerOptions:
         check_address("--listen", self.listen)
         check_keepalive(self.keepalive_s)
         every, table_s = self.checkpoint_every, self.table_s
-        require(
-            every >= 0, "--checkpoint-every", every, "must be at least 0", "0 disables checkpoints"
-        )
+        require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
         if self.stay_s is not None:
             require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")
         if self.page_public and self.page is None:
@@ -81,7 +87,7 @@ class ServerOptions:
 
 
 async def run_program(prepared: Prepared, options: ServerOptions) -> None:
-    """Serve as a program: print events on stdout, and stop the run on a signal."""
+    """Run `serve`, print its events on stdout, and stop the run on a signal."""
     loop, reason = asyncio.get_running_loop(), asyncio.Future[str]()
 
     def on_signal(number: signal.Signals) -> None:
@@ -107,54 +113,50 @@ async def serve(
 ) -> dict[str, Any]:
     """Train with the devices that connect, and return the contents of summary.json.
 
-    Args:
-        accept_stop: Receives a function that stops the run early with a given reason.
-
-    Raises:
-        ConfigError: An option cannot be used.
-        RoundError: The run ended before its last round.
+    `accept_stop` receives a function that stops the run for a given reason. A run that ends before
+    its last round raises RoundError.
     """
     transport = choose_transport(options.listen, options.keys, options.insecure)
     credentials = None if options.keys is None else server_credentials(options.keys)
     peers = Peers(options.keys)
     dashboard = Dashboard(options.page, options.keys, options.page_public) if options.page else None
     links = LinkCounter() if options.count_link else None
-    resumed = finished = None
+    out, resumed, finished = options.out, None, None
     if options.resume and options.resume_from is None:
-        finished = finished_summary(options.out, prepared)
+        finished = finished_summary(out, prepared)
     if options.resume and finished is None:
-        prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
-        resumed = find_checkpoint(options.out, prepared, options.resume_from)
+        prepared = with_checkpoint_scales(out, prepared, options.resume_from)
+        resumed = find_checkpoint(out, prepared, options.resume_from)
     max_connections = connection_limit(prepared)
-    server = grpc.aio.server(
-        options=transport_options(prepared, max_connections, options.keepalive_s)
-    )
+    limits = transport_options(prepared, max_connections, options.keepalive_s)
+    server = grpc.aio.server(options=limits)
     address = _listen(server, options.listen, credentials)
     operations = Operations(prepared.experiment, observer, peers, resumed)
     try:
         async with (
-            operations.offered_by(server, options.metrics, options.table_s) as metrics,
+            operations.serving(server, options.metrics, options.table_s),
+            peers.monitoring(operations.observe),
             AsyncExitStack() as afterwards,
         ):
             if finished is not None:
-                late = LateDevices(operations.observe)
-                late.answer_on(server, prepared, peers, finished["rounds"])
-                accept_stop(late.stop_for)
-                operations.restore(RunReader(options.out).read())
-                await server.start()
-                operations.observe_start(address, metrics)
+                # No rounds run; the service only answers every Join with Finished.
+                count = prepared.experiment.devices.count
+                roster, totals = Session(prepared).roster, ServerTotals(count)
+                connections = Connections(roster, totals, operations.observe, None)
+                (late := connections.late).expect(range(count), encode_finished(finished["rounds"]))
+                TrainingService(prepared, connections, peers).add_to(server)
+                accept_stop(connections.stop)
+                with suppress(ConfigError):  # rounds.jsonl is needed only for the status
+                    operations.restore(RunReader(out).read())
+                await operations.start(server, address)
                 for kind in ("already_finished", "finished"):
-                    operations.observe({"event": kind, "directory": str(options.out)})
-                await _stay(late, options.stay_s, operations, peers)
+                    operations.observe({"event": kind, "directory": str(out)})
+                await _stay(late, options.stay_s, operations)
                 return finished
             with Results(
-                options.out,
-                prepared.experiment,
-                resumed,
-                options.resume,
-                overwrite=options.overwrite,
+                out, prepared.experiment, resumed, options.resume, overwrite=options.overwrite
             ) as results:
-                checkpoints = Checkpoints(options.out, prepared, options.checkpoint_every)
+                checkpoints = Checkpoints(out, prepared, options.checkpoint_every)
                 run = TrainingRun(
                     prepared,
                     results,
@@ -171,26 +173,21 @@ async def serve(
                 run.on_scaled += [checkpoints.set_scales, service.announce_scales]
                 accept_stop(run.stop)
                 late = run.connections.late
-                afterwards.push_async_callback(_stay, late, options.stay_s, operations, peers)
-                await server.start()
-                operations.observe_start(address, metrics)
-                async with operations.shown_on(dashboard, options.out):
-                    async with peers.followed(operations.observe):
-                        summary = await run.run()
-                    operations.observe({"event": "finished", "directory": str(options.out)})
+                afterwards.push_async_callback(_stay, late, options.stay_s, operations)
+                await operations.start(server, address)
+                async with operations.serving_dashboard(dashboard, out):
+                    summary = await run.run()
+                    operations.observe({"event": "finished", "directory": str(out)})
     finally:
         await server.stop(_GRACE_S)
     return summary
 
 
-async def _stay(
-    late: LateDevices, seconds: float | None, operations: Operations, peers: Peers
-) -> None:
+async def _stay(late: LateDevices, seconds: float | None, operations: Operations) -> None:
     """Keep answering late devices after the final results are written."""
     if late.finished is not None and seconds != 0:
         await operations.end()
-        async with peers.followed(operations.observe):
-            await late.wait(seconds)
+        await late.wait(seconds)
 
 
 def _listen(

@@ -57,7 +57,7 @@ class Stream:
         self._writer: asyncio.Task[None] | None = None
 
     def set_model(self, model_id: int | None) -> None:
-        """Record which model the process says that it already has."""
+        """Record the model that the process claims to have already."""
         self._sent, self._takes_updates = model_id, model_id is not None
 
     def send_round(self, broadcast: Broadcast, byte_count: Callable[[], ByteCount]) -> None:

@@ -8,7 +8,7 @@ import socket
 import stat
 import struct
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 from urllib.parse import unquote
 
@@ -46,38 +46,21 @@ def find_connection(peer: str) -> TcpCounter | None:
 
     The counter holds a duplicate of the descriptor, which the caller must close.
     """
-    if sys.platform != "linux" or not (address := _address(peer)):
-        return None
-    try:
-        names = os.listdir("/proc/self/fd")
-    except OSError:
-        return None
-    for name in names:
-        connection = _duplicate(int(name))
-        if connection is not None:
-            with suppress(OSError):
-                if _is_connection_with(connection, address):
-                    return TcpCounter(connection)
-            connection.close()
-    return None
-
-
-def _duplicate(descriptor: int) -> socket.socket | None:
-    """Duplicate a socket descriptor; None if it is not a socket or was closed."""
-    try:
-        if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-            return None
-        return socket.socket(fileno=os.dup(descriptor))
-    except OSError:
-        return None
-
-
-def _address(peer: str) -> tuple[str, int] | None:
     family, _, rest = peer.partition(":")
     host, _, port = unquote(rest).rpartition(":")
-    if family not in ("ipv4", "ipv6") or not port.isdigit():
+    if sys.platform != "linux" or family not in ("ipv4", "ipv6") or not port.isdigit():
         return None
-    return normalize_address(host.strip("[]")), int(port)
+    address = normalize_address(host.strip("[]")), int(port)
+    with suppress(OSError):  # /proc may not be mounted
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError), ExitStack() as stack:  # it may just have been closed
+                if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                    connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
+                    if _is_connection_with(connection, address):
+                        counter = TcpCounter(connection)
+                        stack.pop_all()
+                        return counter
+    return None
 
 
 def _is_connection_with(connection: socket.socket, address: tuple[str, int]) -> bool:

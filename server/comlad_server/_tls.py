@@ -20,9 +20,8 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
     """Return the transport name for summary.json, refusing unintended plaintext connections."""
     if keys is not None:
         if insecure:
-            raise ConfigError(
-                "--insecure cannot be combined with --keys", key="--insecure", code="conflict"
-            )
+            message = "--insecure cannot be combined with --keys"
+            raise ConfigError(message, key="--insecure", code="conflict")
         return "mtls"
     if is_loopback(listen):
         return "plaintext on loopback"
@@ -43,11 +42,12 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
     """Load the credentials from a directory; they are reloaded when the files change."""
     keys = read_keys(directory, SERVER)
-    check_keys(keys, SERVER)
-    check_dates(keys)
-    _warn_if_readable(keys)
+    configuration, path = _checked_configuration(keys), keys.directory / "key.pem"
+    if (mode := path.stat().st_mode & 0o777) & 0o004:
+        text = "every user of this host can read %s (mode %o); run chmod 600 on it"
+        logger.warning(text, path, mode)
     return grpc.dynamic_ssl_server_credentials(
-        _configuration(keys),
+        configuration,
         CertificateReloader(keys).fetch,  # type: ignore[arg-type]  # None means nothing new
         require_client_authentication=True,
     )
@@ -66,14 +66,12 @@ class CertificateReloader:
             return None
         self._seen = times
         try:
-            keys = read_keys(self._directory)
-            check_keys(keys, SERVER)
-            check_dates(keys)
+            configuration = _checked_configuration(read_keys(self._directory))
         except ConfigError as error:  # the files may be only partly replaced
             logger.warning("keeping the old certificate, because the new one is invalid: %s", error)
             return None
         logger.info("using the renewed certificate in %s", self._directory)
-        return _configuration(keys)
+        return configuration
 
 
 def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
@@ -106,18 +104,12 @@ def watcher_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentit
 
 def _with_role(identity: PeerIdentity | None, role: str) -> PeerIdentity | None:
     if identity is not None and (identity.role == "devices") != (role == "device"):
-        reason = f"this call requires a {role}'s certificate, not that of {identity}"
+        reason = f"this call requires a {role} certificate, but the certificate is for {identity}"
         raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
     return identity
 
 
-def _configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
+def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
+    check_keys(keys, SERVER)
+    check_dates(keys)
     return grpc.ssl_server_certificate_configuration([(keys.key, keys.certificate)], keys.ca)
-
-
-def _warn_if_readable(keys: Keys) -> None:
-    path = keys.directory / "key.pem"
-    if (mode := path.stat().st_mode & 0o777) & 0o004:
-        logger.warning(
-            "every user of this host can read %s (mode %o); run chmod 600 on it", path, mode
-        )

@@ -276,7 +276,7 @@ class TrainingRun:
             if isinstance(hook, Auditor)
         ]
         if (privacy := experiment.privacy) is not None:
-            hooks.append(PrivacyBookkeeping(privacy, experiment.rounds, results.sent_rounds))
+            hooks.append(PrivacyBookkeeping(privacy, experiment.rounds, results))
         return hooks
 
     def _warn_of_weights(self) -> None:

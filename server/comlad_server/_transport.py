@@ -55,9 +55,7 @@ def transport_options(
 
 
 def cannot_listen(option: str, address: str) -> ConfigError:
-    message = (
-        f"cannot listen on {address} ({option}): the port is in use, or the address is not local"
-    )
+    message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
     return ConfigError(message, key=option, code="unavailable")
 
 
@@ -75,16 +73,8 @@ def connection_limit(prepared: Prepared) -> int:
     if soft == resource.RLIM_INFINITY or soft >= files:
         return wanted
     limit = (soft - _OTHER_FILES) // _FILES_PER_CONNECTION
+    problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {files}"
     if limit < 1:
-        raise ConfigError(
-            f"the limit of {soft} open files is too low; raise it with ulimit -n {files}",
-            code="unavailable",
-        )
-    logger.warning(
-        "accepting at most %d connections because of the limit of %d open files; raise it with "
-        "ulimit -n %d",
-        limit,
-        soft,
-        files,
-    )
+        raise ConfigError(problem, code="unavailable")
+    logger.warning("accepting at most %d connections, because %s", limit, problem)
     return limit

@@ -24,24 +24,11 @@ from numpy.typing import NDArray
 from comlad.audit import Auditor, Case, SentReply, Verdict
 from comlad.engine import Assignment, LastAccepted, describe_build
 from comlad.errors import ConfigError
+from comlad.experiment import Experiment
 from comlad.method import Method
 from comlad.rng import device_key
-from comlad.runs import Finding, reading
-from comlad_server._checkpoint_files import replacing, sync_directory
-
-__all__ = [
-    "AUDITS",
-    "DeviceKey",
-    "chained",
-    "last_link",
-    "read_case",
-    "read_findings",
-    "read_key",
-    "read_replies",
-    "remove_audits",
-    "unchained",
-    "write_audit",
-]
+from comlad.runs import Finding, RoundRecord, reading
+from comlad_server.checkpoint_files import replacing, sync_directory
 
 AUDITS = "audits"
 
@@ -58,9 +45,7 @@ class DeviceKey(NamedTuple):
 
 
 def write_audit(
-    directory: Path,
-    auditor: Auditor,
-    keys: Mapping[int, DeviceKey] | None = None,
+    directory: Path, auditor: Auditor, keys: Mapping[int, DeviceKey] | None = None
 ) -> tuple[Finding, ...]:
     """Flush the files of a completed audit to disk, and return its findings."""
     audit, round = auditor.audit, auditor.audit.plan.round
@@ -109,9 +94,8 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
     with reading(folder := _folder(directory, finding)):
         contents = json.loads((folder / "finding.json").read_bytes())
         if sha256(data := (folder / "case.npz").read_bytes()).hexdigest() != contents["sha256"]:
-            raise ConfigError(
-                f"{folder / 'case.npz'} does not match the SHA-256 in finding.json", code="mismatch"
-            )
+            message = f"{folder / 'case.npz'} does not match the SHA-256 in finding.json"
+            raise ConfigError(message, code="mismatch")
         arrays, accepted = _unpack(data), contents["last_accepted"]
         assignment = Assignment(
             round=finding.round,
@@ -140,11 +124,22 @@ def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
 
 
 def remove_audits(directory: Path) -> None:
-    """Remove the files of an earlier run's audits, and no others."""
+    """Remove the audit files of an earlier run, but leave unrelated files in audits/."""
     for file in (directory / AUDITS).glob("*/finding.json"):
         shutil.rmtree(file.parent)
     for file in (directory / AUDITS).glob("replies/*.npz"):
         file.unlink()
+
+
+def added_rounds(experiment: Experiment, findings: int) -> int:
+    """The maximum number of rounds by which this many failed audits extend a run."""
+    return experiment.audit.closing * findings if experiment.audit else 0
+
+
+def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:
+    """Return a line for rounds.jsonl and the new chain value; only audited rounds are chained."""
+    line = json.dumps(record.to_json()).encode() + b"\n"
+    return (line, previous) if record.participation.audit is None else chained(line, previous)
 
 
 def chained(line: bytes, previous: bytes) -> tuple[bytes, bytes]:
@@ -219,7 +214,6 @@ def _pack(arrays: Mapping[str, Any]) -> bytes:
 
 def _unpack(data: bytes) -> _Arrays:
     try:
-        with np.load(BytesIO(data), allow_pickle=False) as members:
-            return {name: members[name] for name in members.files}
+        return dict(np.load(BytesIO(data), allow_pickle=False))
     except (zipfile.BadZipFile, EOFError, RuntimeError) as error:
         raise ValueError(error) from error

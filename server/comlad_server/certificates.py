@@ -18,18 +18,6 @@ from comlad.config import SERVER, SERVER_NAME, Keys, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
 from comlad.runs import reading
 
-__all__ = [
-    "FileTimes",
-    "RevocationList",
-    "check_dates",
-    "check_keys",
-    "expiry_dates",
-    "file_times",
-    "read_caught_keys",
-    "read_revocation_list",
-    "wait_for_clock",
-]
-
 logger = logging.getLogger(__name__)
 
 FileTimes = tuple[int | None, ...]

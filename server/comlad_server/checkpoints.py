@@ -25,28 +25,15 @@ from comlad.problems import Data
 from comlad.process.signals import POSTPONE_EXIT
 from comlad.runs import ByteCount
 from comlad.session import Snapshot
-from comlad_server._checkpoint_files import (
+from comlad_server.audit_files import added_rounds
+from comlad_server.checkpoint_files import (
     checkpoint_path,
-    drop_sent_model,
     list_checkpoints,
     read_checkpoint,
     remove_checkpoint,
     sync_directory,
     write_checkpoint,
 )
-
-__all__ = [
-    "Checkpoint",
-    "Checkpoints",
-    "ServerTotals",
-    "drop_sent_model",
-    "find_checkpoint",
-    "has_checkpoint",
-    "older_checkpoint_hint",
-    "remove_newer_checkpoints",
-    "sync_directory",
-    "with_checkpoint_scales",
-]
 
 _KEPT = 2
 
@@ -62,7 +49,7 @@ class Checkpoint:
 
 
 class ServerTotals:
-    """The totals that belong to no single round, accumulated over all restarts."""
+    """The totals that are not part of any round record, accumulated over all restarts."""
 
     def __init__(self, devices: int) -> None:
         self.setup = ByteCount(devices)  # bytes outside of rounds
@@ -72,17 +59,15 @@ class ServerTotals:
         self._started: float | None = None
 
     def start_clock(self) -> None:
-        """Start measuring the training time."""
         self._started = time.perf_counter()
 
     @property
     def seconds(self) -> float:
-        """The duration of all rounds."""
+        """The training time so far."""
         since = 0.0 if self._started is None else time.perf_counter() - self._started
         return self._seconds_before + since
 
     def to_table(self) -> dict[str, Any]:
-        """A JSON object for a checkpoint."""
         return {
             "seconds": self.seconds,
             "setup": self.setup.to_table(),
@@ -110,7 +95,7 @@ class ServerTotals:
 
 
 class Checkpoints:
-    """Writes a checkpoint to `directory`/checkpoints after `every` rounds; 0 disables them."""
+    """Writes checkpoints to `directory`/checkpoints. `every` is the interval; 0 disables them."""
 
     def __init__(self, directory: Path, prepared: Prepared, every: int) -> None:
         self._directory = directory / "checkpoints"
@@ -128,14 +113,11 @@ class Checkpoints:
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint is due after this number of rounds."""
-        if not self._every:
-            return False
-        if at_the_end:
-            return rounds > self._saved
-        return rounds - self._tried >= self._every
+        is_due = rounds > self._saved if at_the_end else rounds - self._tried >= self._every
+        return is_due and self._every > 0
 
     def rounds(self) -> set[int]:
-        """The rounds of the checkpoints in the directory."""
+        """The round numbers of the existing checkpoints."""
         return {int(path.stem[-10:]) for path in list_checkpoints(self._directory)}
 
     def save(self, checkpoint: Checkpoint) -> Path:
@@ -170,18 +152,15 @@ def find_checkpoint(
         ConfigError: The checkpoint is corrupt, or belongs to a different experiment or data set.
     """
     if path is None:
-        present = list_checkpoints(directory / "checkpoints")
-        if not present:
+        if not (present := list_checkpoints(directory / "checkpoints")):
             return None
         path = present[0]
-    experiment, data_crc32 = prepared.experiment, _checksum(prepared.data)
     try:
-        checkpoint, earlier_crc32 = _read(path, experiment)
+        checkpoint, data_crc32 = _read(path, prepared.experiment)
     except ConfigError as error:
-        hint = older_checkpoint_hint(path, experiment)
-        message = f"checkpoint {path} {error}{hint}"
+        message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
         raise ConfigError(message, key=error.key, code=error.code) from error
-    if earlier_crc32 != data_crc32:
+    if data_crc32 != _checksum(prepared.data):
         message = f"checkpoint {path} was written with different training data"
         raise ConfigError(message, code="mismatch")
     return checkpoint
@@ -195,15 +174,9 @@ def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | Non
     if open_columns(prepared.experiment.problem):
         for file in [path] if path else list_checkpoints(directory / "checkpoints"):
             with suppress(ConfigError):
-                return with_earlier_scales(
-                    prepared, read_checkpoint(file)[0]["experiment"]["problem"]
-                )
+                header, _ = read_checkpoint(file)
+                return with_earlier_scales(prepared, header["experiment"]["problem"])
     return prepared
-
-
-def has_checkpoint(out: Path, rounds: int) -> bool:
-    """Return True if the run has a checkpoint after exactly this number of rounds."""
-    return any(int(path.stem[-10:]) == rounds for path in list_checkpoints(out / "checkpoints"))
 
 
 def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
@@ -218,7 +191,7 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
 
 def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
     """Remove drafts and the checkpoints of later rounds, which a resumed run writes again."""
-    for path in sorted((directory / "checkpoints").glob("round-*"), reverse=True):
+    for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
         match = re.fullmatch(r"round-(\d{10})\.np[yz]", path.name)
         if path.suffix == ".draft" or (match and int(match[1]) > rounds):
             path.unlink()
@@ -240,24 +213,23 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
     _check_settings(header["experiment"], json.loads(json.dumps(fixed_settings(experiment))))
-    for path_of_code, text_digest in _file_digests(experiment).items():
-        if header.get("files", {}).get(path_of_code) != text_digest:
-            raise ConfigError(f"was written before {path_of_code} changed", code="mismatch")
+    for file, digest in _file_digests(experiment).items():
+        if header.get("files", {}).get(file) != digest:
+            raise ConfigError(f"was written with a different version of {file}", code="mismatch")
     snapshot = Snapshot(header["round"], arrays, header["summary"])
-    closing = experiment.audit.closing if experiment.audit else 0  # rounds added per finding
-    if snapshot.round > experiment.rounds + closing * len(snapshot.totals().findings):
-        raise ConfigError(
-            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}",
-            key="rounds",
-            code="mismatch",
+    most = experiment.rounds + added_rounds(experiment, len(snapshot.totals().findings))
+    if snapshot.round > most:
+        problem = (
+            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}"
         )
+        raise ConfigError(problem, key="rounds", code="mismatch")
     checkpoint = Checkpoint(snapshot, header["rounds_bytes"], header["totals"], path)
     return checkpoint, header["data_crc32"]
 
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
     """Raise ConfigError for the first setting that differs from the checkpoint's."""
-    for name in {**present, **earlier}:
+    for name in sorted({**present, **earlier}, key=lambda name: name == "rounds"):
         old, new, key = earlier.get(name), present.get(name), name
         if old == new:
             continue
@@ -268,7 +240,7 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
             "a resumed run may change only name, rounds, [evaluation], deadline_s, too_few, "
             'repeats, samples, cap and (unless too_few = "skip") quorum'
         )
-        if key == "rounds" and "privacy" in earlier:
+        if key == "rounds":  # checked last, because only [privacy] makes it a fixed setting
             hint = (
                 "the privacy guarantee depends on the number of rounds, so start a new run with "
                 "start_from instead"

@@ -4,18 +4,16 @@ import argparse
 import asyncio
 import logging
 import sys
-from dataclasses import replace
+from dataclasses import fields
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
 
 from comlad.config import OptionParser, add_change_options
-from comlad.datasets import is_on_devices
 from comlad.engine import describe_participants
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
-    Experiment,
     Prepared,
     describe_filled_in,
     prepare,
@@ -28,11 +26,9 @@ from comlad.process.grpc_settings import add_keepalive_option, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.memory import spool_to
 
-__all__ = ["main"]
-
 logger = logging.getLogger(__name__)
 
-# From this number of coordinates on, message buffers use a significant amount of memory.
+# With at least this many coordinates, message buffers use a significant amount of memory.
 _LARGE = 2**19
 
 
@@ -42,6 +38,7 @@ def main(arguments: list[str] | None = None) -> None:
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
+    from comlad_server._privacy import with_privacy_mode
     from comlad_server._server import ServerOptions, run_program
     from comlad_server.certificates import wait_for_clock
     from comlad_server.output_directory import default_directory
@@ -50,28 +47,14 @@ def main(arguments: list[str] | None = None) -> None:
     threadpool_limits(1)
     try:
         experiment = read_experiment_file(options.experiment, options.set)
-        experiment = _with_privacy_mode(experiment, simulates=options.simulate_privacy)
-        resume, overwrite = options.resume or options.resume_from is not None, options.overwrite
-        server_options = ServerOptions(
-            listen=options.listen,
-            out=options.out
-            or default_directory(experiment.name, resume=resume, overwrite=overwrite),
-            as_json=options.json,
-            count_link=options.count_link,
-            checkpoint_every=options.checkpoint_every,
-            resume=resume,
-            overwrite=overwrite,
-            resume_from=options.resume_from,
-            keys=options.keys,
-            insecure=options.insecure,
-            metrics=options.metrics,
-            page=options.page,
-            page_public=options.page_public,
-            table_s=options.table,
-            stay_s=None if options.hold else options.stay,
-            json_log=options.log_format == "json",
-            keepalive_s=options.keepalive,
+        experiment = with_privacy_mode(experiment, simulates=options.simulate_privacy)
+        options.resume |= options.resume_from is not None
+        options.out = options.out or default_directory(
+            experiment.name, resume=options.resume, overwrite=options.overwrite
         )
+        options.stay_s = None if options.hold else options.stay_s
+        options.keepalive_s, options.json_log = options.keepalive, options.log_format == "json"
+        server_options = ServerOptions(*(getattr(options, f.name) for f in fields(ServerOptions)))
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))
         prepared = prepare(experiment)
@@ -92,12 +75,9 @@ def main(arguments: list[str] | None = None) -> None:
             runner.run(run_program(prepared, server_options))
     except KeyboardInterrupt:  # during startup
         sys.exit(130)
-    except ConfigError as error:
+    except (ConfigError, RoundError, OSError) as error:  # OSError: for instance a full disk
         report_error("comlad-server", error, options.log_format)
-        sys.exit(2)
-    except (RoundError, OSError) as error:  # OSError: for instance a full disk
-        report_error("comlad-server", error, options.log_format)
-        sys.exit(1)
+        sys.exit(2 if isinstance(error, ConfigError) else 1)
     except Exception as error:  # for instance in a custom aggregator
         logger.debug("failed", exc_info=True)
         report_error("comlad-server", describe_exception(error), options.log_format)
@@ -108,22 +88,11 @@ def _set_memory(prepared: Prepared, spool: Path | None) -> None:
     try:
         spool_to(spool)
     except OSError as error:
-        raise ConfigError(
-            f"cannot write to {spool} ({error})", key="--spool", code="unwritable"
-        ) from error
+        message = f"cannot write to {spool} ({error})"
+        raise ConfigError(message, key="--spool", code="unwritable") from error
     keep_freed_memory()
     if prepared.method.width >= _LARGE:
         share_freed_memory()
-
-
-def _with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
-    """Resolve [privacy] mode: "protected" by default if the data stays on the devices."""
-    if (privacy := experiment.privacy) is None:
-        return experiment
-    if simulates:
-        privacy.check_simulated()
-    protects = is_on_devices(experiment.problem) and not simulates
-    return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -162,7 +131,9 @@ def _parser() -> argparse.ArgumentParser:
         help="output directory (default: out/NAME, or out/NAME-2 and so on if that has results)",
     )
     parser.add_argument("--overwrite", action="store_true", help="replace the results in --out")
-    parser.add_argument("--json", action="store_true", help="print events as JSON lines on stdout")
+    parser.add_argument(
+        "--json", dest="as_json", action="store_true", help="print events as JSON lines on stdout"
+    )
     parser.add_argument(
         "--resume",
         action="store_true",
@@ -188,6 +159,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--stay",
+        dest="stay_s",
         type=float,
         default=60.0,
         metavar="SECONDS",
@@ -221,6 +193,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--table",
+        dest="table_s",
         type=float,
         metavar="SECONDS",
         help="log a table of the devices at this interval and at the end",

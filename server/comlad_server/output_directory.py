@@ -1,6 +1,7 @@
 """Protect the results in an output directory: no run replaces them without --overwrite."""
 
 import json
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -8,16 +9,23 @@ from typing import Any
 from comlad.config import read_toml
 from comlad.datasets import open_columns
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, with_earlier_scales, write_experiment
+from comlad.experiment import (
+    Experiment,
+    Prepared,
+    model_file,
+    with_earlier_scales,
+    write_experiment,
+)
+from comlad.problems import Pretrained
 from comlad.runs import read_summary
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
-
-__all__ = ["EXPORTED", "FINAL_FILES", "check_no_results", "default_directory", "finished_summary"]
 
 # The directory that `from_pretrained` loads.
 EXPORTED = "fine-tuned"
 # The files that a run writes when it ends.
 FINAL_FILES = ("summary.json", "model.npy", "model.json", "model.safetensors", "page.html")
+# The number of rounds that count towards the privacy budget.
+SENT_ROUNDS = "sent-rounds.txt"
 
 
 def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
@@ -39,7 +47,7 @@ def finished_summary(directory: Path, prepared: Prepared) -> dict[str, Any] | No
     Raises:
         ConfigError: The run's checkpoint shows that the data or a plug-in has changed.
     """
-    if (summary := _summary_if_finished(directory)) is None:
+    if not (summary := _summary(directory)) or "stopped" in summary:
         return None
     earlier = read_toml(directory / "experiment.toml")
     if open_columns(prepared.experiment.problem):
@@ -61,16 +69,16 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
     run. Without a checkpoint it may start again only if no model was saved, as after a crash.
     """
     if resumed is not None:
-        summary, rounds = _summary_if_finished(directory), resumed.snapshot.round
-        is_own = resumed.path is None or directory.resolve() in resumed.path.resolve().parents
-        if summary is None or (is_own and rounds >= summary["rounds"]):
+        finished, own = _finished_rounds(directory), (directory / "checkpoints").resolve()
+        is_own = resumed.path is None or resumed.path.parent.resolve() == own
+        if finished is None or (is_own and resumed.snapshot.round >= finished):
             return
         problem = f"contains a finished run, which resuming from {resumed.path} would replace;"
     elif not (contents := _contents(directory)) or (resume and contents == ["rounds.jsonl"]):
         return
     elif resume:
         problem = "contains results, but no checkpoint from which this experiment can resume;"
-    elif "checkpoints" in contents and _summary_if_finished(directory) is None:
+    elif "checkpoints" in contents and _finished_rounds(directory) is None:
         problem = "contains an unfinished run; pass --resume to continue it,"
     else:
         problem = f"already contains results ({', '.join(contents)});"
@@ -82,20 +90,51 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
     )
 
 
+def check_initial_model(directory: Path, experiment: Experiment) -> None:
+    """Raise ConfigError if the run would delete the model that it starts from."""
+    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED, "checkpoints")]
+    sources = {model_file(start): "start_from"} if (start := experiment.start_from) else {}
+    if isinstance(problem := experiment.problem, Pretrained):
+        sources |= {path / "model.safetensors": "[problem] model" for path in problem.directories}
+    for file, key in sources.items():
+        if any(map(file.resolve().is_relative_to, deleted)):
+            message = (
+                f"the run would delete the model that {key} refers to, which is in {directory}"
+            )
+            raise ConfigError(f"{message}; choose a different --out", key="--out", code="conflict")
+
+
 def _contents(directory: Path) -> list[str]:
     """List the files and subdirectories that a new run would replace."""
     rounds = directory / "rounds.jsonl"
-    if rounds.is_file() and not rounds.stat().st_size:  # a run that stopped before its first round
-        return []
     names = [name for name in (*FINAL_FILES, EXPORTED, rounds.name) if (directory / name).exists()]
     # Before the first checkpoint, checkpoints/ can contain the state of local devices.
-    has_checkpoints = any(directory.glob("checkpoints/*.npz" if names else "checkpoints/*"))
-    return [*names, "checkpoints"] if has_checkpoints else names
+    if any(directory.glob("checkpoints/*.npz" if names else "checkpoints/*")):
+        names.append("checkpoints")
+    if rounds.is_file() and not rounds.stat().st_size:
+        has_model = "model.npy" in names or "checkpoints" in names
+        if not has_model or _summary(directory).get("rounds") == 0:
+            return []  # the run ended before its first round
+    return names
 
 
-def _summary_if_finished(directory: Path) -> dict[str, Any] | None:
-    try:
-        summary = read_summary(directory)
-    except ConfigError:  # cut short by a power failure, for instance
+def _finished_rounds(directory: Path) -> int | None:
+    """The number of rounds of the finished run in the directory; None if there is none."""
+    if summary := _summary(directory):
+        return None if "stopped" in summary else int(summary["rounds"])
+    # The summary may have been lost. Without it, a model counts as finished unless the files show
+    # that rounds remain.
+    if not (directory / "model.npy").exists():
         return None
-    return None if summary is None or "stopped" in summary else summary
+    recorded = planned = 0
+    with suppress(OSError, ConfigError), (directory / "rounds.jsonl").open("rb") as lines:
+        recorded = sum(1 for _ in lines)
+        planned = read_toml(directory / "experiment.toml").get("rounds", 0)
+    return None if 0 < recorded < planned else max(recorded, planned)
+
+
+def _summary(directory: Path) -> dict[str, Any]:
+    """The contents of summary.json; empty if it is missing or corrupt."""
+    with suppress(ConfigError):
+        return read_summary(directory) or {}
+    return {}

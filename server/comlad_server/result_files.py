@@ -6,9 +6,9 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from importlib.metadata import version
-from io import FileIO
+from itertools import islice
 from pathlib import Path
 from platform import python_version
 from typing import Any
@@ -19,21 +19,24 @@ from numpy.typing import NDArray
 
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, model_file, write_experiment
-from comlad.problems import Arrays, Objective, Pretrained
+from comlad.experiment import Experiment, write_experiment
+from comlad.problems import Objective
 from comlad.runs import RoundRecord
-from comlad_server._checkpoint_files import replacing, save_model
-from comlad_server._privacy import SENT_ROUNDS, SentRounds
-from comlad_server.audit_files import chained, last_link, remove_audits
+from comlad_server.audit_files import encode_record, last_link, remove_audits
+from comlad_server.checkpoint_files import replacing, save_model
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
-from comlad_server.output_directory import EXPORTED, FINAL_FILES, check_no_results
-
-__all__ = ["Results", "versions", "write_experiment_file"]
+from comlad_server.output_directory import (
+    EXPORTED,
+    FINAL_FILES,
+    SENT_ROUNDS,
+    check_initial_model,
+    check_no_results,
+)
 
 logger = logging.getLogger(__name__)
 
 
-class Results:
+class Results(AbstractContextManager["Results"]):
     """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
 
     Args:
@@ -55,67 +58,52 @@ class Results:
         *,
         overwrite: bool = False,
     ) -> None:
-        _check_initial_model(directory, experiment)
+        check_initial_model(directory, experiment)
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
             check_no_results(directory, resumed, resume=resume)
         self.directory = directory
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
-        self.sent_rounds: SentRounds | None = None  # only with protected privacy
-        try:
+        with _writing_to(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
             self._rounds = (directory / "rounds.jsonl").open("ab+", buffering=0)
-        except OSError as error:
-            raise _not_writable(directory, error) from error
-        try:
+            on_error.callback(self.close)
             self._lock()
             if not overwrite:
                 check_no_results(directory, resumed, resume=resume)
-            is_same = _has_experiment(directory, experiment)
-            if is_new and not is_same and (own := directory / "experiment.toml").exists():
-                shutil.copy(own, own.with_suffix(".toml.orig"))  # written by the user
+            file = directory / "experiment.toml"
+            is_same = file.exists() and file.read_bytes() == _encode_experiment(experiment)
+            if is_new and file.exists() and not is_same:  # the user wrote it
+                shutil.copy(file, file.with_suffix(".toml.orig"))
             if resumed is None:
                 shutil.rmtree(directory / "checkpoints", ignore_errors=True)
                 if not (resume and is_same):
                     remove_audits(directory)
                     (directory / SENT_ROUNDS).unlink(missing_ok=True)
-                self._rounds.truncate(0)
-                self._rounds.seek(0)
             else:
-                self._rewind(resumed, experiment)
-            if experiment.privacy is not None and experiment.privacy.is_protected:
-                self.sent_rounds = SentRounds(directory, self.rounds + self.repeated_rounds)
-            # The hash chain over all lines so far; None if audits are off.
-            self._chain = None if experiment.audit is None else last_link(directory)
+                self._check_rounds(resumed, experiment)
+                remove_newer_checkpoints(directory, self.rounds)
+            self._rounds.truncate(0 if resumed is None else resumed.rounds_bytes)
+            self._rounds.seek(0, os.SEEK_END)
+            self._chain = last_link(directory)
             for stale in FINAL_FILES:
                 (directory / stale).unlink(missing_ok=True)
             shutil.rmtree(directory / EXPORTED, ignore_errors=True)
-        except ConfigError:
-            self.close()
-            raise
-        except OSError as error:
-            self.close()
-            raise _not_writable(directory, error) from error
-        write_experiment_file(directory, experiment)
-
-    def __enter__(self) -> "Results":
-        return self
+            write_experiment_file(directory, experiment)
+            on_error.pop_all()
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
-        if self.sent_rounds is not None:
-            self.sent_rounds.close()
         self._rounds.close()
 
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
-        line, before = json.dumps(record.to_json()).encode() + b"\n", self._rounds.tell()
-        if (chain := self._chain) is not None:
-            line, chain = chained(line, chain)
+        line, chain = encode_record(record, self._chain)
+        before = self._rounds.tell()
         try:
             while line:
                 line = line[self._rounds.write(line) :]
@@ -126,7 +114,6 @@ class Results:
         self.rounds, self._chain = self.rounds + 1, chain
 
     def rounds_bytes(self) -> int:
-        """The size of rounds.jsonl."""
         return self._rounds.tell()
 
     def sync(self) -> None:
@@ -150,26 +137,29 @@ class Results:
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
         if objective is not None:
             self._write_network(objective, model)
-        if description:
-            with _name_in_error(path := self.directory / "model.json"):
-                _replace_file(path, json.dumps(description, indent=1) + "\n")
-        with _name_in_error(path := self.directory / "summary.json"):
-            _replace_file(path, json.dumps(summary, indent=2) + "\n")
+        for name, contents in (("model.json", description), ("summary.json", summary)):
+            if contents:
+                with _name_in_error(path := self.directory / name), replacing(path) as file:
+                    file.write(json.dumps(contents, indent=2).encode() + b"\n")
 
     def _write_network(self, objective: Objective, model: NDArray[np.float64]) -> None:
         with _name_in_error(path := self.directory / EXPORTED):
             # A partial export might load with random weights, so it is renamed when complete.
             shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
             if objective.export(model, draft):
-                for weights in draft.glob(
-                    "*.safetensors"
-                ):  # safetensors creates them with mode 600
+                for weights in draft.glob("*.safetensors"):  # these are created with mode 600
                     shutil.copymode(self.directory / "rounds.jsonl", weights)
                 draft.rename(path)
                 return
         if arrays := objective.named_arrays(model):
-            with _name_in_error(path := self.directory / "model.safetensors"):
-                _write_safetensors(path, arrays)
+            path = self.directory / "model.safetensors"
+            try:
+                from safetensors.numpy import save
+            except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
+                logger.warning("skipped %s; run pip install safetensors to get this file", path)
+                return
+            with _name_in_error(path):
+                path.write_bytes(save(dict(arrays)))
 
     def _lock(self) -> None:
         """Lock the directory against other runs until the file is closed."""
@@ -179,30 +169,24 @@ class Results:
             message = f"another run is writing to {self.directory}; choose a different --out"
             raise ConfigError(message, key="--out", code="unavailable") from error
 
-    def _rewind(self, resumed: Checkpoint, experiment: Experiment) -> None:
-        self._rounds.seek(0)
-        kept = _count_lines(self._rounds, resumed.rounds_bytes)
-        if kept != resumed.snapshot.round:
+    def _check_rounds(self, resumed: Checkpoint, experiment: Experiment) -> None:
+        """Check that rounds.jsonl starts with the checkpoint's rounds, and count the later ones."""
+        with (path := self.directory / "rounds.jsonl").open("rb") as file:
+            sizes = (len(line) for line in file if line.endswith(b"\n"))
+            kept = [*islice(sizes, self.rounds)]
+            self.repeated_rounds = sum(1 for _ in sizes)
+        if (len(kept), sum(kept)) != (self.rounds, resumed.rounds_bytes):
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
-            raise ConfigError(
-                f"{self.directory / 'rounds.jsonl'} does not match {resumed.path}: it contains "
-                f"{kept} of the checkpoint's {resumed.snapshot.round} rounds{hint}",
-                code="mismatch",
-            )
-        remove_newer_checkpoints(self.directory, resumed.snapshot.round)
-        self.repeated_rounds = _count_lines(self._rounds, None)
-        self._rounds.truncate(resumed.rounds_bytes)
-        self._rounds.seek(0, os.SEEK_END)
+            message = f"{path} does not start with the {self.rounds} rounds of {resumed.path}"
+            raise ConfigError(message + hint, code="mismatch")
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
     """Write experiment.toml and return its path."""
-    path = directory / "experiment.toml"
-    try:
+    with _writing_to(directory):
         directory.mkdir(parents=True, exist_ok=True)
-        _replace_file(path, tomli_w.dumps(write_experiment(experiment)))
-    except OSError as error:
-        raise _not_writable(directory, error) from error
+        with replacing(path := directory / "experiment.toml") as file:
+            file.write(_encode_experiment(experiment))
     return path
 
 
@@ -217,35 +201,8 @@ def versions() -> dict[str, str]:
     }
 
 
-def _check_initial_model(directory: Path, experiment: Experiment) -> None:
-    """Raise ConfigError if the run would delete the model that it starts from."""
-    start, problem = experiment.start_from, experiment.problem
-    if start and model_file(start).resolve() == (directory / "model.npy").resolve():
-        source = "start_from"
-    elif (
-        isinstance(problem, Pretrained) and (directory / EXPORTED).resolve() in problem.directories
-    ):
-        source = "[problem] model"
-    else:
-        return
-    message = f"{directory} contains the model that {source} refers to; choose a different --out"
-    raise ConfigError(message, key="--out", code="conflict")
-
-
-def _has_experiment(directory: Path, experiment: Experiment) -> bool:
-    file = directory / "experiment.toml"
-    return (
-        file.exists() and file.read_bytes() == tomli_w.dumps(write_experiment(experiment)).encode()
-    )
-
-
-def _write_safetensors(path: Path, arrays: Arrays) -> None:
-    try:
-        from safetensors.numpy import save
-    except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
-        logger.warning("skipped %s; run pip install safetensors to get this file", path)
-    else:
-        path.write_bytes(save(dict(arrays)))
+def _encode_experiment(experiment: Experiment) -> bytes:
+    return tomli_w.dumps(write_experiment(experiment)).encode()
 
 
 @contextmanager
@@ -257,19 +214,10 @@ def _name_in_error(path: Path) -> Iterator[None]:
         raise OSError(f"cannot write {path} ({error})") from error
 
 
-def _not_writable(directory: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"cannot write to {directory} ({error})", key="--out", code="unwritable")
-
-
-def _count_lines(file: FileIO, size: int | None) -> int:
-    """Count the newlines in the next `size` bytes, or in the rest of the file if it is None."""
-    count, left = 0, size
-    while chunk := file.read(2**20 if left is None else min(left, 2**20)):
-        count += chunk.count(b"\n")
-        left = None if left is None else left - len(chunk)
-    return count
-
-
-def _replace_file(path: Path, text: str) -> None:
-    with replacing(path) as file:
-        file.write(text.encode())
+@contextmanager
+def _writing_to(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot write to {directory} ({error})"
+        raise ConfigError(message, key="--out", code="unwritable") from error

@@ -16,22 +16,20 @@ from threading import Thread
 
 from comlad.errors import describe_exception
 
-__all__ = ["SideProcess", "process_environment", "run_beside"]
-
 
 class SideProcess:
-    """Starts a process whose module calls `run_beside`.
+    """Starts a process whose module calls `run_side_process`.
 
     Args:
         warn: Called at most once, with the reason, if the process fails or cannot be started.
-        talk: Called in a thread; uses the socket until it is closed.
+        communicate: Called in a thread; uses the socket until it is closed.
     """
 
     def __init__(
         self,
         command: Sequence[str],
         warn: Callable[[str], object],
-        talk: Callable[[socket.socket], object] = lambda link: link.recv(1),
+        communicate: Callable[[socket.socket], object] = lambda link: link.recv(1),
         descriptors: Sequence[int] = (),
     ) -> None:
         self._warn, self._is_killed = warn, False
@@ -55,7 +53,7 @@ class SideProcess:
             warn(str(error))
             return
         other.close()
-        self._thread = Thread(target=self._follow, args=(self._process, talk), daemon=True)
+        self._thread = Thread(target=self._follow, args=(self._process, communicate), daemon=True)
         self._thread.start()
 
     def wait(self) -> None:
@@ -69,17 +67,17 @@ class SideProcess:
             self._is_killed = True
             self._process.send_signal(number)
 
-    def end(self, patience_s: float) -> str:
+    def end(self, timeout_s: float) -> str:
         """Tell the process that the run is over, and wait for it; returns its stdout."""
         if self._process is None:
             return ""
         with self._files:
             with suppress(OSError):
-                self._link.shutdown(socket.SHUT_RD)  # ends `talk`
+                self._link.shutdown(socket.SHUT_RD)  # ends `communicate`
             try:
-                self._process.wait(patience_s)
+                self._process.wait(timeout_s)
             except subprocess.TimeoutExpired:
-                self._warn(f"did not finish within {patience_s:g} s after the run")
+                self._warn(f"did not finish within {timeout_s:g} s after the run")
             finally:  # even after Ctrl-C
                 self.kill()
                 self._thread.join()
@@ -87,10 +85,10 @@ class SideProcess:
             return self._output.read()
 
     def _follow(
-        self, process: subprocess.Popen[bytes], talk: Callable[[socket.socket], object]
+        self, process: subprocess.Popen[bytes], communicate: Callable[[socket.socket], object]
     ) -> None:
         with suppress(OSError):  # the process has failed
-            talk(self._link)
+            communicate(self._link)
             self._link.shutdown(socket.SHUT_WR)
         status = process.wait()
         if status > 0 or (status < 0 and not self._is_killed):  # negative: by a signal
@@ -98,7 +96,7 @@ class SideProcess:
             self._warn((self._errors.read().strip() or "no reason given").splitlines()[-1])
 
 
-def run_beside(main: Callable[..., object], niceness: int) -> None:
+def run_side_process(main: Callable[..., object], niceness: int) -> None:
     """Call the main function of a side process with its socket and its arguments."""
     # systemd signals all processes at once, but this one must outlive the run.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from cluster import PATIENCE_S
 from expected_errors import raises
@@ -13,6 +14,7 @@ from samples import small
 import comlad
 from comlad.errors import ComladError
 from comlad_lab.cli import main
+from comlad_server import checkpoint_files
 from comlad_server.result_files import write_experiment_file
 
 PREPARED = small("rounds=4", "name='small'")
@@ -33,6 +35,14 @@ def out(file: Path) -> Path:
 
 def contents(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def damage(file: Path, remainder: bytes | None) -> None:
+    """Delete a file, or replace its contents."""
+    if remainder is None:
+        file.unlink()
+    else:
+        file.write_bytes(remainder)
 
 
 def interrupt(file: Path, out: str) -> None:
@@ -59,6 +69,16 @@ def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
 
     assert (rounds, server.count("already_finished")) == (4, 1)
     assert contents(out) == before
+
+
+@pytest.mark.parametrize("log", [None, b"", b'{"round": 0, "lo\n'])
+def test_a_restarted_server_does_not_need_the_rounds_file(out: Path, log: bytes | None) -> None:
+    damage(out / "rounds.jsonl", log)
+
+    with loopback_server(PREPARED, out.parent, resume=True) as server:
+        server.finish()
+
+    assert server.count("already_finished") == 1
 
 
 def test_a_server_refuses_a_directory_with_results(out: Path) -> None:
@@ -114,6 +134,77 @@ def test_an_older_checkpoint_replaces_a_finished_run_only_with_overwrite(file: P
 
     main([*run, "--overwrite"])
     assert len(Path("out/small/rounds.jsonl").read_text().splitlines()) == 3
+
+
+@pytest.mark.parametrize("program", ["inprocess", "processes", "server"])
+class TestDamagedRun:
+    """A finished run of 4 rounds, with checkpoints after 2 and 4."""
+
+    @pytest.fixture(autouse=True)
+    def finished(self, file: Path, program: str) -> None:
+        main(["run", str(file), "--out=out", "--engine=inprocess", "--checkpoint-every=2"])
+        self.file, self.program, self.out = file, program, Path("out").absolute()
+        self.older, self.last = sorted(self.out.glob("checkpoints/*.npz"))
+
+    def assert_refused(self, *changes: str, **options: Any) -> None:
+        before = contents(self.out)
+        if self.program == "server":
+            prepared = small("rounds=4", "name='small'", *changes)
+            with loopback_server(prepared, self.out.parent, **options) as server:
+                with pytest.raises(ComladError):
+                    server.finish()
+        else:
+            flags = [
+                f"--{k.replace('_', '-')}={v}".removesuffix("=True") for k, v in options.items()
+            ]
+            flags += [f"--set={change}" for change in changes]
+            with pytest.raises(SystemExit, match="2"):
+                main(["run", str(self.file), "--out=out", f"--engine={self.program}", *flags])
+        assert contents(self.out).items() >= before.items()
+
+    @pytest.mark.parametrize("log", [None, b""])
+    def test_survives_without_its_rounds(self, log: bytes | None) -> None:
+        damage(self.out / "rounds.jsonl", log)
+
+        self.assert_refused("rounds=8", resume=True)
+        self.assert_refused()
+        shutil.rmtree(self.out / "checkpoints")
+        self.assert_refused("rounds=8", resume=True)
+        self.assert_refused("seed=7", resume=True)
+
+    @pytest.mark.parametrize("summary", [None, b'{"rou'])
+    def test_survives_without_its_summary(self, summary: bytes | None) -> None:
+        damage(self.out / "summary.json", summary)
+
+        self.assert_refused()
+        self.assert_refused("rounds=3", resume=True, resume_from=self.older)
+        self.last.unlink()
+        self.assert_refused("rounds=3", resume=True)
+        shutil.rmtree(self.out / "checkpoints")
+        self.assert_refused(resume=True)
+
+    def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(checkpoint_files, "_FORMAT", checkpoint_files._FORMAT + 1)
+
+        self.assert_refused("rounds=8", resume=True)
+
+    def test_survives_the_checkpoint_of_a_nested_run(self) -> None:
+        shutil.copytree(self.out / "checkpoints", nested := self.out / "nested/checkpoints")
+
+        self.assert_refused("rounds=8", resume=True, resume_from=nested / self.last.name)
+
+    def test_keeps_an_initial_model_in_its_checkpoints(self) -> None:
+        np.save(start := self.last.with_suffix(".npy"), np.load(self.out / "model.npy"))
+
+        self.assert_refused(f"start_from='{start}'", overwrite=True)
+
+
+def test_resume_restores_a_lost_summary_from_the_last_checkpoint(file: Path, out: Path) -> None:
+    model = (out / "model.npy").read_bytes()
+    (out / "summary.json").unlink()
+
+    assert comlad.run(file, out=out, resume=True).summary["rounds"] == 4
+    assert (out / "model.npy").read_bytes() == model
 
 
 def test_an_unfinished_run_is_refused_until_it_is_resumed(file: Path) -> None:

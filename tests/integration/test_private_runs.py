@@ -33,7 +33,7 @@ from comlad.wire import encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.report import report
-from comlad_server._privacy import SentRounds
+from comlad_server._privacy import PrivacyBookkeeping, SentRounds
 from comlad_server.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
@@ -166,13 +166,16 @@ def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
 
 def test_counts_sent_rounds_over_restarts_without_a_checkpoint(tmp_path: Path) -> None:
     experiment, counts = prepare(read_experiment(private_tables())).experiment, []
+    assert experiment.privacy is not None
 
     for resumes in (False, True, True, False):
         with Results(tmp_path, experiment, None, resumes) as results:
-            assert results.sent_rounds is not None
+            hook = PrivacyBookkeeping(experiment.privacy, experiment.rounds, results)
             for ids in ([0], [1], [1]):  # device 1 joins again during the round
-                results.sent_rounds.add(ids)
-            counts.append(results.sent_rounds.most)
+                hook.sending_round(ids)
+            hook.stop()
+            assert hook.sent is not None
+            counts.append(hook.sent.most)
 
     assert counts == [2, 4, 6, 2]
 

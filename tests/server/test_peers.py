@@ -20,7 +20,7 @@ DEVICE = PeerIdentity.of_devices([0])
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_peers, "_LOOK_S", 0.001)
+    monkeypatch.setattr(_peers, "_POLL_S", 0.001)
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def follow(peers: Peers, test: Callable[[list[Any]], Awaitable[None]]) -> list[A
     events: list[Any] = []
 
     async def run() -> None:
-        async with asyncio.timeout(60), peers.followed(events.append):
+        async with asyncio.timeout(60), peers.monitoring(events.append):
             await test(events)
 
     asyncio.run(run())

@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from comlad.process.cores import available_cores
 from comlad.process.memory import release
-from comlad.process.threads import lasting_pool
+from comlad.process.threads import fork_safe_pool
 
 # The number of values in a block, and the width of a block with at most `_FEW` rows.
 BLOCK, WIDE = 2**17, 2**13
@@ -36,7 +36,7 @@ Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 _Result = TypeVar("_Result")
 # Pools are reused across rounds, because starting threads adds 10% to the work.
-_pool = cache(lasting_pool)
+_pool = cache(fork_safe_pool)
 
 
 class Rows:

@@ -52,7 +52,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_loopback(address: str) -> bool:
-    """Return True if HOST:PORT is a loopback address. Only localhost counts as a local name."""
+    """Return True if HOST:PORT is a loopback address. The only such host name is localhost."""
     host = address.rpartition(":")[0]
     if host == "localhost":
         return True

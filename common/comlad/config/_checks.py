@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from comlad.errors import ConfigError, ErrorCode
 
@@ -20,10 +21,8 @@ def invalid(
 
     Args:
         key: The setting as users write it: "load", "[coding] load" or "--listen".
-        value: The value that was found.
         requirement: A short predicate that starts with "must".
         hint: The reason or the fix, if the requirement does not make it obvious.
-        code: The error code.
     """
     message = f"{key} {requirement}, but is {_as_written(value)}"
     return ConfigError(f"{message}; {hint}" if hint else message, key=_dotted(key), code=code)
@@ -49,6 +48,13 @@ def unreadable(file: object, error: Exception) -> ConfigError:
         return ConfigError(f"{file} does not exist", code="unreadable")
     reason = error.strerror if isinstance(error, OSError) else error
     return ConfigError(f"{file} cannot be read ({reason})", code="unreadable")
+
+
+def read_file(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except (OSError, ValueError) as error:  # ValueError: a null character in the path
+        raise unreadable(path, error) from error
 
 
 @contextmanager

@@ -52,9 +52,6 @@ def read_fields(
     Args:
         also: Keys of the same table that the caller reads; listed in the error for an unknown key.
         name: The name of the table in an experiment file; it improves the suggestion in that error.
-
-    Raises:
-        ConfigError: A key is unknown or missing, or its value is invalid.
     """
     hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Literal
 
 from comlad.config._arguments import parse_ranges, write_ids
-from comlad.config._checks import error_context, invalid, unreadable
+from comlad.config._checks import error_context, invalid, read_file, unreadable
 from comlad.errors import ConfigError
 
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
@@ -37,19 +37,13 @@ _DEVICES = "devices:"
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """The holder of a certificate.
-
-    Args:
-        role: Determines the permissions of the holder.
-        ranges: The device IDs in ascending order; empty unless the role is "devices".
-    """
+    """The holder of a certificate. With the role "devices", `ranges` has the sorted IDs."""
 
     role: Literal["server", "devices", "watcher"]
     ranges: tuple[range, ...] = ()
 
     @classmethod
     def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
-        """The identity of a host with these devices."""
         return cls("devices", parse_ranges("devices", write_ids(ids)))
 
     @property
@@ -84,10 +78,7 @@ class PeerIdentity:
         return f"{'device' if self.count == 1 else 'devices'} {ids}"
 
     def _ids(self) -> str:
-        return ",".join(
-            str(ids.start) if len(ids) == 1 else f"{ids.start}-{ids.stop - 1}"
-            for ids in self.ranges
-        )
+        return ",".join(f"{r[0]}-{r[-1]}" if len(r) > 1 else str(r[0]) for r in self.ranges)
 
 
 SERVER, WATCHER = PeerIdentity("server"), PeerIdentity("watcher")
@@ -116,15 +107,9 @@ class Keys:
 
 
 def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
-    """Read the credentials in a directory, or in its subdirectory for an identity.
+    """Read the credentials in a --keys directory, or in its subdirectory that covers `identity`.
 
-    Args:
-        directory: The value of --keys.
-        identity: The identity that the certificate must cover. None selects the only device
-            certificate in the directory.
-
-    Raises:
-        ConfigError: There is no matching certificate, or a file cannot be read.
+    Without an identity, the directory must contain exactly one device certificate.
     """
     with error_context("--keys"):
         try:  # the directory may belong to a different user
@@ -159,21 +144,13 @@ def _find(directory: Path, identity: PeerIdentity | None) -> Path:
     if not matches:
         names = ", ".join(sorted(directories)[:10]) or "none"
         wanted = "a device" if identity is None else str(identity)
-        raise ConfigError(
-            f"{directory} has no certificate for {wanted} (found: {names}); create one with "
-            "comlad keys",
-            code="missing",
-        )
+        message = f"{directory} has no certificate for {wanted} (found: {names})"
+        raise ConfigError(f"{message}; create one with comlad keys", code="missing")
     return directory / matches[0]
 
 
 def _read(path: Path) -> bytes:
-    try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise unreadable(path, error) from error
-    if b"-----BEGIN " not in data:
-        raise ConfigError(
-            f"{path} is not a PEM file; create it with comlad keys", code="unreadable"
-        )
+    if b"-----BEGIN " not in (data := read_file(path)):
+        message = f"{path} is not a PEM file; create it with comlad keys"
+        raise ConfigError(message, code="unreadable")
     return data

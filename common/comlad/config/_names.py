@@ -20,8 +20,6 @@ def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> Conf
 
     Args:
         what: The type of name: "key", "option", "family", or a family such as "aggregator".
-        name: The name that the user wrote.
-        known: The valid names.
         table: The experiment table that contains the key, if any.
     """
     names, plain = sorted(known), _normalized(name)

@@ -14,6 +14,7 @@ from hashlib import sha256
 from importlib import invalidate_caches
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
+from inspect import getmodule
 from itertools import count, takewhile
 from os.path import isfile
 from pathlib import Path, PurePath
@@ -21,7 +22,7 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import Any
 
-from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, require, unreadable
+from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, read_file, require
 from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
@@ -41,12 +42,7 @@ def is_reference(value: object) -> bool:
 def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     """Load everything that nested tables reference, and return them with absolute paths.
 
-    Args:
-        tables: A table or a list of tables. Any other value is returned unchanged.
-        directory: The base of relative paths (default: the current directory).
-
-    Raises:
-        ConfigError: A file cannot be loaded, or has no such dataclass or function.
+    Relative paths start from `directory` (default: the current directory).
     """
 
     def load(key: str, reference: str) -> str:
@@ -59,10 +55,9 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
 def loaded_class(kind: str) -> type[Any]:
     """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
-    part = _loaded.get(kind)
-    if not isinstance(part, type):
+    if not isinstance(component := _loaded.get(kind), type):
         raise _not_loaded("kind", kind)
-    return part
+    return component
 
 
 def loaded_function(reference: str) -> Callable[..., Any]:
@@ -75,9 +70,9 @@ def loaded_function(reference: str) -> Callable[..., Any]:
     return _loaded[reference]
 
 
-def reference_of(part: object) -> str | None:
+def reference_of(component: object) -> str | None:
     """The reference of a component's class, or None if it was not loaded from a file."""
-    return _references.get(type(part))
+    return _references.get(type(component))
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
@@ -108,11 +103,7 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
 def load_announced_references(
     tables: Any, digests: Mapping[str, bytes], directories: Sequence[Path]
 ) -> Any:
-    """Load the tables and digests of a server's `without_directories` from --code directories.
-
-    Raises:
-        ConfigError: No directory contains a file with the announced name and digest.
-    """
+    """Load the references that a server sent; a --code directory must contain identical files."""
 
     def load(key: str, reference: str) -> str:
         file, name = _split(key, reference)
@@ -152,7 +143,7 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
     # Path.is_file would raise OSError for a name that is too long.
     found = [path for directory in directories if isfile(path := directory / file)]
     for path in found:
-        if sha256(_read(path)).digest() == digest:
+        if sha256(read_file(path)).digest() == digest:
             return path
     if found:
         message = f"{found[0]} differs from the server's file; copy the server's version there"
@@ -167,7 +158,7 @@ def _load(key: str, path: PurePath, name: str) -> str:
     If the name in `data` contains {device}, one function per device is loaded.
     """
     path = Path(path).resolve()
-    _, module = _run(path)
+    module = _execute(path)
     names = [name]
     if key == "data" and DEVICE_ID in name:
         numbered = (name.replace(DEVICE_ID, str(device)) for device in count())
@@ -184,7 +175,7 @@ def _member(key: str, path: Path, name: str) -> Any:
     members = vars(module := _modules[path][1])
     fits, what = (_is_component, "dataclass") if key == "kind" else (callable, "function")
     if name not in members:
-        own = [key for key, value in members.items() if fits(value) and _is_from(module, value)]
+        own = [key for key, value in members.items() if fits(value) and getmodule(value) is module]
         raise ConfigError(f"{path}: {unknown(what, name, own)}", code="unknown-name")
     if not fits(members[name]):
         raise ConfigError(f"{name} in {path} is not a {what}", code="wrong-type")
@@ -195,16 +186,12 @@ def _is_component(value: object) -> bool:
     return isinstance(value, type) and is_dataclass(value)
 
 
-def _is_from(module: ModuleType, value: object) -> bool:
-    return getattr(value, "__module__", None) == module.__name__
-
-
-def _run(path: Path) -> tuple[bytes, ModuleType]:
+def _execute(path: Path) -> ModuleType:
     """Execute a file as a module, unless the same content is already loaded."""
-    text = _read(path)
+    text = read_file(path)
     digest = sha256(text).digest()
     if path in _modules and _modules[path][0] == digest:
-        return _modules[path]
+        return _modules[path][1]
     if str(path.parent) not in sys.path:
         sys.path.append(str(path.parent))  # for sibling modules and spawned processes
     module, imported = _new_module(path), set(sys.modules)
@@ -215,14 +202,14 @@ def _run(path: Path) -> tuple[bytes, ModuleType]:
         del sys.modules[module.__name__]
         if isinstance(error, ModuleNotFoundError) and error.name == "torch":
             raise ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed") from error
-        message = f"{path} cannot be loaded: {_last_line(error, path)}"
+        message = f"{path} cannot be loaded: {_describe_failure(error, path)}"
         raise ConfigError(message, code="unreadable") from error
     # Do not execute an imported sibling twice: pickle would see two versions of its classes.
     for name in sys.modules.keys() - imported:
         if isfile(sibling := path.parent / f"{name}.py") and _import_spec(sibling) is not None:
-            _modules[sibling] = sha256(_read(sibling)).digest(), sys.modules[name]
+            _modules[sibling] = sha256(read_file(sibling)).digest(), sys.modules[name]
     _modules[path] = digest, module
-    return _modules[path]
+    return module
 
 
 def _new_module(path: Path) -> ModuleType:
@@ -245,14 +232,7 @@ def _import_spec(path: Path) -> ModuleSpec | None:
     return spec if spec and spec.origin and Path(spec.origin).resolve() == path else None
 
 
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except (OSError, ValueError) as error:  # ValueError: a null character in the path
-        raise unreadable(path, error) from error
-
-
-def _last_line(error: BaseException, path: Path) -> str:
+def _describe_failure(error: BaseException, path: Path) -> str:
     """Describe an exception, with the number of the line in the file that raised it."""
     frames = walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]

@@ -29,23 +29,17 @@ T = TypeVar("T")
 
 
 class Registry(Generic[T]):
-    """The component classes of one family, by kind.
+    """The classes of one component family, by kind. Each must implement `protocol`.
 
-    Args:
-        family: A plural name; "aggregators" uses the entry point group "comlad.aggregators".
-        protocol: The interface that every class must implement.
-        builtin: The classes that come with comlad, by kind.
+    `family` is a plural: "aggregators" uses the entry point group "comlad.aggregators".
     """
 
     def __init__(self, family: str, protocol: type[Any], builtin: Mapping[str, type[T]]) -> None:
         self.family = family
+        self.group = f"comlad.{family}"
         self.protocol = protocol
         self.builtin = dict(builtin)
         self.admitted: dict[str, type[T]] = {}  # custom classes known only to this process
-
-    @property
-    def group(self) -> str:
-        return f"comlad.{self.family}"
 
     def kinds(self) -> list[str]:
         """The sorted kinds of comlad and of installed packages."""

@@ -7,17 +7,15 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from comlad.config._checks import require, unreadable
+from comlad.config._checks import read_file, require
 from comlad.errors import ConfigError
 
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; raises ConfigError if it cannot be read or parsed."""
     try:
-        return tomllib.loads(path.read_text("utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        raise unreadable(path, error) from error
-    except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
+        return tomllib.loads(read_file(path).decode())
+    except ValueError as error:  # bad syntax or encoding, or an integer with thousands of digits
         raise ConfigError(f"{path} is not valid TOML: {error}", code="unreadable") from error
 
 

@@ -5,14 +5,6 @@ import ctypes
 import gc
 from contextlib import suppress
 
-__all__ = [
-    "MAX_KEPT_BYTES",
-    "keep_freed_memory",
-    "return_freed_memory",
-    "share_freed_memory",
-    "skip_collection_at_exit",
-]
-
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
 

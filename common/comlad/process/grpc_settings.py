@@ -5,14 +5,6 @@ import os
 
 from comlad.config import require
 
-__all__ = [
-    "KEEPALIVE_S",
-    "MIN_KEEPALIVE_S",
-    "add_keepalive_option",
-    "check_keepalive",
-    "configure_grpc",
-]
-
 # Seconds between pings on an idle connection. They keep it open, and detect a vanished host.
 KEEPALIVE_S, MIN_KEEPALIVE_S = 20.0, 1.0
 
@@ -25,7 +17,6 @@ def configure_grpc() -> None:
 
 
 def add_keepalive_option(parser: argparse.ArgumentParser) -> None:
-    """Add --keepalive."""
     parser.add_argument(
         "--keepalive",
         type=float,
@@ -37,6 +28,5 @@ def add_keepalive_option(parser: argparse.ArgumentParser) -> None:
 
 
 def check_keepalive(seconds: float) -> None:
-    """Raise ConfigError for an invalid --keepalive."""
     requirement = f"must be between {MIN_KEEPALIVE_S:g} and 3600 seconds"
     require(MIN_KEEPALIVE_S <= seconds <= 3600, "--keepalive", seconds, requirement)

@@ -6,11 +6,8 @@ import sys
 
 from pythonjsonlogger.json import JsonFormatter
 
-__all__ = ["add_log_options", "report_error", "start_logging"]
-
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
-    """Add --log-level and --log-format."""
     parser.add_argument(
         "--log-level",
         default="info",
@@ -32,8 +29,13 @@ def start_logging(level: str, form: str) -> None:
     for client in ("httpx", "httpx2"):  # they log every request of a model download
         logging.getLogger(client).setLevel(logging.WARNING)
     if form == "json":
+        formatter = JsonFormatter(
+            "%(levelname)s %(name)s %(message)s",
+            rename_fields={"levelname": "level", "name": "logger"},
+            timestamp="time",
+        )
         for handler in logging.getLogger().handlers:
-            handler.setFormatter(_json_formatter())
+            handler.setFormatter(formatter)
 
 
 def report_error(program: str, error: object, form: str) -> None:
@@ -42,11 +44,3 @@ def report_error(program: str, error: object, form: str) -> None:
         logging.getLogger(program).error("%s", error)
     else:
         print(f"{program}: {error}", file=sys.stderr)
-
-
-def _json_formatter() -> logging.Formatter:
-    return JsonFormatter(
-        "%(levelname)s %(name)s %(message)s",
-        rename_fields={"levelname": "level", "name": "logger"},
-        timestamp="time",
-    )

@@ -15,15 +15,6 @@ from numpy.typing import DTypeLike, NDArray
 
 from comlad.process.allocator import MAX_KEPT_BYTES
 
-__all__ = [
-    "patched",
-    "recycled",
-    "release",
-    "reserve",
-    "spool_to",
-    "spooled",
-]
-
 logger = logging.getLogger(__name__)
 
 # Extra room that lets a model and a message with a dense vector reuse each other's block.
@@ -56,12 +47,8 @@ def reserve(size: int) -> memoryview:
         try:
             return memoryview(_mapped_file(_spool, size))
         except OSError as error:  # a device must not be rejected for the server's full disk
-            logger.warning(
-                "could not spool %d bytes to %s, so they stay in memory: %s",
-                size,
-                _spool,
-                error.strerror,
-            )
+            text = "could not spool %d bytes to %s, so they stay in memory: %s"
+            logger.warning(text, size, _spool, error.strerror)
     return recycled(size, np.uint8).data
 
 

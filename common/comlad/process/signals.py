@@ -11,8 +11,6 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
-__all__ = ["POSTPONE_EXIT", "exit_in_time", "handle_signals"]
-
 _SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 # The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
 _STOP_S, _CLEAN_UP_S = 8.0, 1.0

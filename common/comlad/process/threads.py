@@ -7,16 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import lru_cache
 
-__all__ = ["lasting_pool", "restoring_torch_threads", "use_torch_threads"]
-
 # PyTorch's thread count before comlad first changed it; empty until then.
 _original_torch_threads: list[int] = []
 
 
-def lasting_pool(
+def fork_safe_pool(
     workers: int, name: str, initializer: Callable[[], object] | None = None
 ) -> Callable[[], ThreadPoolExecutor]:
-    """Return a function that gives the pool of the current process.
+    """Return a function that gets the thread pool, and creates a new one after a fork.
 
     A forked child inherits a pool without its threads, and would wait for them forever.
     """

@@ -15,7 +15,7 @@ from comlad.config import read_toml
 from comlad.errors import ConfigError
 from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading
 from comlad_lab.view.trackers import Kind, TrackedRun, check_installed, open_tracker
-from comlad_server.side_process import SideProcess, run_beside
+from comlad_server.side_process import SideProcess, run_side_process
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
 
 def _wait_for(directory: Path) -> WaitForEnd:
     """Wait until a run has written its summary and cannot be resumed."""
-    from comlad_server.checkpoints import has_checkpoint  # keeps the side process small
+    from comlad_server.checkpoint_files import checkpoint_path  # keeps the side process small
 
     is_stopped = False
 
@@ -122,7 +122,7 @@ def _wait_for(directory: Path) -> WaitForEnd:
         if (summary := read_summary(directory)) is None:
             is_stopped = False
             return False
-        if "stopped" not in summary or not has_checkpoint(directory, summary["rounds"]):
+        if "stopped" not in summary or not checkpoint_path(directory, summary["rounds"]).exists():
             return True
         if not is_stopped:
             reason = f"{summary['stopped']}, after {summary['rounds']} rounds"
@@ -166,4 +166,4 @@ def _main(link: socket, kind: Kind, directory: str) -> None:
 
 
 if __name__ == "__main__":
-    run_beside(_main, niceness=10)
+    run_side_process(_main, niceness=10)

@@ -11,7 +11,7 @@ from comlad_server.dashboard._document import render
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import RunLink
 from comlad_server.dashboard._views import Views
-from comlad_server.side_process import run_beside
+from comlad_server.side_process import run_side_process
 
 # The minimum lifetime, so that a browser that is still starting can show a short run.
 _MIN_LIFETIME_S = 10.0
@@ -21,14 +21,14 @@ _LAST_VIEW_S = 5.0
 
 def main(link: socket.socket, listener: str) -> None:
     """Serve the dashboard until the run is over."""
-    started_s, run = time.monotonic(), RunLink(link)
+    earliest_exit, run = time.monotonic() + _MIN_LIFETIME_S, RunLink(link)
     settings = run.settings
-    directory = Path(settings.run) if settings.run else None
+    directory = settings["run"] and Path(settings["run"])
     server = DashboardServer(
         render(None),
-        Views(Path(settings.root), directory, run.status, run.is_over),
-        Access(settings.token, settings.cookie),
-        TlsKeys(Path(settings.keys)) if settings.keys else None,
+        Views(Path(settings["root"]), directory, run.status, run.is_over),
+        Access(**settings["access"]),
+        TlsKeys(Path(settings["keys"])) if settings["keys"] else None,
         run.is_healthy,
     )
     with server.serving(socket.socket(fileno=int(listener))):
@@ -37,13 +37,13 @@ def main(link: socket.socket, listener: str) -> None:
             if directory is not None:
                 write_page(directory)
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # for `Dashboard.hurry`
-                if not run.is_hurried:
-                    server.has_shown_end.wait(
-                        max(started_s + _MIN_LIFETIME_S - time.monotonic(), 0)
-                    )
+                if not run.exit_now:
+                    server.has_shown_end.wait(max(earliest_exit - time.monotonic(), 0))
         finally:
             server.wait_for_streams(_LAST_VIEW_S)
 
 
 if __name__ == "__main__":
-    run_beside(main, niceness=5)  # the dashboard must stay responsive while the run uses all cores
+    run_side_process(
+        main, niceness=5
+    )  # the dashboard must stay responsive while the run uses all cores

@@ -15,7 +15,7 @@ from typing import Any
 from comlad.config import parse_identity, read_keys
 from comlad.errors import ConfigError
 from comlad_server.certificates import FileTimes, file_times, read_revocation_list
-from comlad_server.dashboard._process import is_address
+from comlad_server.dashboard._process import is_localhost_or_ip
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +29,11 @@ class Access:
         """Return the reason to refuse a request, or an empty string to allow it."""
         if not self.token:
             host = headers.get("Host", "")
-            return "" if is_address(host) else f"use localhost or an IP address, not {host!r}"
+            return (
+                "" if is_localhost_or_ip(host) else f"use localhost or an IP address, not {host!r}"
+            )
         cookies = headers.get("Cookie", "").split(";")
-        if is_watcher or any(_equal(each.strip(), self._pair) for each in cookies):
+        if is_watcher or any(_equal(c.strip(), f"{self.cookie}={self.token}") for c in cookies):
             return ""
         return "access denied; open the URL with the token that the server printed at startup"
 
@@ -40,11 +42,7 @@ class Access:
         if not self.token or not _equal(token, self.token):
             return ""
         # Lax rather than Strict, so that links from other sites work.
-        return f"{self._pair}; Path=/; HttpOnly; SameSite=Lax{'; Secure' * is_encrypted}"
-
-    @property
-    def _pair(self) -> str:
-        return f"{self.cookie}={self.token}"
+        return f"{self.cookie}={token}; Path=/; HttpOnly; SameSite=Lax{'; Secure' * is_encrypted}"
 
 
 class TlsKeys:

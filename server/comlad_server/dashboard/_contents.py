@@ -104,11 +104,11 @@ def _mean_distances(rounds: Sequence[Sequence[float | None]]) -> list[float | No
     Distances drift as training proceeds. The mean of a device that missed some rounds is therefore
     rescaled by the ratio of the typical distance in all rounds to that in its own rounds.
     """
-    medians = [median([each for each in of if each is not None] or [0.0]) for of in rounds]
+    medians = [median([each for each in row if each is not None] or [0.0]) for row in rounds]
     typical = sum(medians) / len(medians)
     means = []
     for distances in zip(*rounds, strict=True):
-        own = _mean(*(of for of, each in zip(medians, distances, strict=True) if each is not None))
+        own = _mean(*(m for m, each in zip(medians, distances, strict=True) if each is not None))
         mean = _mean(*distances)
         means.append(mean * typical / own if mean and own else mean)
     return means

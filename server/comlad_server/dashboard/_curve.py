@@ -1,7 +1,7 @@
 """Downsample the metrics of a run so that a plot still shows every peak."""
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 
 Row = Mapping[str, float]  # from `Totals.row`
 
@@ -49,9 +49,8 @@ class Curve:
         in_range = min(self._width, 3 * max(len(self._metrics), 1))
         return len(self._ranges) * in_range + 2
 
-    def _rows(self) -> Iterator[Row]:
-        for extremes in self._ranges.values():
-            yield from extremes.values()
+    def _rows(self) -> list[Row]:
+        return [row for extremes in self._ranges.values() for row in extremes.values()]
 
     def _add(self, row: Row) -> None:
         extremes = self._ranges.setdefault(int(row["rounds"]) // self._width, {})
@@ -65,7 +64,7 @@ class Curve:
                     extremes[name, sign] = row
 
     def _widen(self) -> None:
-        rows = [*self._rows()]
+        rows = self._rows()
         self._width, self._ranges = 2 * self._width, {}
         for row in rows:
             self._add(row)

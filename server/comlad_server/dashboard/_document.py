@@ -17,7 +17,7 @@ _STATIC = Path(__file__).with_name("static")
 def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
     """Write page.html, a self-contained dashboard of one or more runs, and return its path.
 
-    The file goes to `out`, or by default to the first run's directory.
+    `out` is the target directory (default: the first run's directory).
     """
     runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])

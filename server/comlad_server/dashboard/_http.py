@@ -110,7 +110,7 @@ class DashboardServer:
         connection.has_request = True
         connection.timer.cancel()
         try:
-            response = await self._screen(request)
+            response = await self._authorize(request)
             return await self._route(request, connection) if response is None else response
         except Exception as error:  # for instance a file that is corrupt or was just deleted
             reason = str(error) if isinstance(error, ComladError) else describe_exception(error)
@@ -118,7 +118,7 @@ class DashboardServer:
         finally:
             connection.restart_timer()
 
-    async def _screen(self, request: web.BaseRequest) -> web.Response | None:
+    async def _authorize(self, request: web.BaseRequest) -> web.Response | None:
         """Answer health checks, logins and refused requests; None if the request may see runs."""
         keys = self._keys
         if request.method not in ("GET", "HEAD"):

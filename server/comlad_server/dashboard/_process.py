@@ -16,13 +16,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
-from comlad.config import SERVER, check_address, is_loopback, read_keys
+from comlad.config import SERVER, check_address, is_loopback, read_keys, split_address
 from comlad_server._transport import cannot_listen
 from comlad_server.side_process import SideProcess
 
@@ -33,17 +32,6 @@ _WILDCARDS = ("0.0.0.0", "[::]")
 _END_S = 60.0
 # The timeout of a status request, and the minimum interval between two requests.
 _ANSWER_S, _INTERVAL_S = 2.0, 0.5
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The settings of the dashboard process."""
-
-    root: str  # the directory that is searched for runs
-    run: str  # the directory of the live run, if any
-    token: str  # empty if anyone may read
-    cookie: str
-    keys: str  # the server's certificate directory; empty without TLS
 
 
 class Dashboard:
@@ -58,15 +46,16 @@ class Dashboard:
         self._listener = listening(address)
         host, port = address.rpartition(":")[0], self._listener.getsockname()[1]
         is_open = is_public or is_loopback(address)
-        self._token = "" if is_open else secrets.token_urlsafe(16)
-        self._cookie = f"comlad-{port}"  # browsers share cookies between the ports of a host
+        token = "" if is_open else secrets.token_urlsafe(16)
+        # The cookie's name includes the port, because all ports of a host share their cookies.
+        self._access = {"token": token, "cookie": f"comlad-{port}"}
         self._keys = None if is_open or keys is None else read_keys(keys, SERVER).directory
-        if host in _WILDCARDS or (is_open and not is_address(host)):
+        if host in _WILDCARDS or (is_open and not is_localhost_or_ip(host)):
             host = "localhost" if is_open else socket.gethostname()
         scheme = "http" if self._keys is None else "https"
-        self.url = f"{scheme}://{host}:{port}/{self._token and f'?token={self._token}'}"
+        self.url = f"{scheme}://{host}:{port}/{token and f'?token={token}'}"
         self._process: SideProcess | None = None
-        self._is_over = self._is_hurried = False
+        self._is_over = self._exit_now = False
 
     def start(
         self,
@@ -86,22 +75,21 @@ class Dashboard:
             assert run is not None
             parent = run.absolute().parent
             root = run if parent == parent.parent else parent  # not the root of the file system
-        settings = Settings(
-            root=str(root.absolute()),
-            run="" if run is None else str(run.absolute()),
-            token=self._token,
-            cookie=self._cookie,
-            keys="" if self._keys is None else str(self._keys.absolute()),
-        )
+        settings = {
+            "root": str(root.absolute()),
+            "run": run and str(run.absolute()),
+            "access": self._access,
+            "keys": self._keys and str(self._keys.absolute()),
+        }
 
         def state() -> dict[str, Any]:
             return {"is_healthy": not self._is_over and is_healthy(), "status": status()}
 
         def answer(link: socket.socket) -> None:
-            _send(link, asdict(settings))
+            _send(link, settings)
             while link.recv(64):
                 _send(link, state())
-            _send(link, state() | {"is_hurried": self._is_hurried})
+            _send(link, state() | {"exit_now": self._exit_now})
 
         warn = partial(logger.warning, "the dashboard failed, but the run continues: %s")
         listener = self._listener.fileno()
@@ -120,12 +108,12 @@ class Dashboard:
         With `at_once`, do not wait for a browser that is still starting.
         """
         self._listener.close()
-        self._is_over, self._is_hurried = True, at_once
+        self._is_over, self._exit_now = True, at_once
         if self._process is not None:
             self._process.end(_END_S)
 
     def hurry(self) -> None:
-        """Cut short a call of `end` in another thread."""
+        """Interrupt the wait of `end`, which runs in a different thread."""
         if self._process is not None and self._is_over:
             self._process.kill(signal.SIGTERM)
 
@@ -147,9 +135,9 @@ class RunLink:
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self._lines = connection, connection.makefile("rb")
-        self.settings = Settings(**json.loads(self._lines.readline()))
+        self.settings = json.loads(self._lines.readline())  # see `Dashboard.start`
         self.is_over = threading.Event()
-        self.is_hurried = True  # True: exit without waiting for a browser
+        self.exit_now = True  # do not wait for a browser to show the final view
         self._state: dict[str, Any] = {"is_healthy": True, "status": None}
         self._answers, self._asked_s = 0, -math.inf
         self._answered = threading.Condition()
@@ -162,11 +150,11 @@ class RunLink:
                     self._state |= json.loads(line)
                     self._answers += 1
                     self._answered.notify_all()
-        if "is_hurried" not in self._state:  # killed
+        if "exit_now" not in self._state:  # killed
             self._state["is_healthy"] = False
             if self._state["status"] is not None:
                 self._state["status"] |= {"state": "stopped", "reason": "the server was killed"}
-        self.is_hurried = self._state.get("is_hurried", True)
+        self.exit_now = self._state.get("exit_now", True)
         self.is_over.set()
 
     def is_healthy(self) -> bool:
@@ -190,16 +178,15 @@ class RunLink:
 
 
 def listening(address: str) -> socket.socket:
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, int(port)), family=family, backlog=128)
+        return socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
         raise cannot_listen("--page", address) from error
 
 
-def is_address(host: str) -> bool:
+def is_localhost_or_ip(host: str) -> bool:
     """Return True if a Host header is localhost or an IP address, with or without a port."""
     name = host if host.endswith("]") else host.rpartition(":")[0] or host
     if name.lower() == "localhost":

@@ -4,9 +4,9 @@ import json
 import math
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -48,28 +48,27 @@ class Views:
         self._depth = _MAX_DEPTH if run is None else 1
         self._is_over = is_over
         self._lock = threading.Lock()
-        self._next_look_s = -math.inf
+        self._next_refresh_s = -math.inf
         self._runs: dict[str, Path] = {}
         self._list = b""
         self._entries: dict[Path, tuple[_Times, _Entry]] = {}
-        self._views: OrderedDict[Path, View] = OrderedDict()
+        self._view = lru_cache(_MAX_CACHED_VIEWS)(self._new_view)
 
     def list(self) -> bytes:
         """All runs as JSON, newest first."""
         with self._lock:
-            self._look()
+            self._refresh()
             return self._list
 
     def find(self, id: str) -> "View | None":
-        """The view of a run; None if there is none with this id."""
         with self._lock:
             if id not in self._runs:
-                self._look()
-            return self._view(id) if id in self._runs else None
+                self._refresh()
+            return self._view(id, self._runs[id]) if id in self._runs else None
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Scan for runs, unless the last scan is recent."""
-        if (started_s := time.monotonic()) < self._next_look_s:
+        if (started_s := time.monotonic()) < self._next_refresh_s:
             return
         # Ignore symbolic links that point outside the root.
         found = [path.resolve() for path in find_runs(self._root, self._depth)]
@@ -81,26 +80,20 @@ class Views:
         entries = {}
         for id, directory in self._runs.items():
             with suppress(OSError, ValueError, KeyError, ConfigError):  # it is being written
-                times = _changed(directory)
+                times = _modification_times(directory)
                 known, entry = self._entries.get(directory, (None, {}))
                 # The files of a killed run do not change, so always reread unfinished runs.
                 if times != known or entry["state"] in ("waiting", "training"):
-                    entry = _summary_entry(directory) or self._view(id).entry()
+                    entry = _summary_entry(directory) or self._view(id, directory).entry()
                 entries[directory] = times, {"id": id, **entry}
         self._entries = entries
         newest = sorted(entries.values(), key=lambda each: each[0], reverse=True)
         self._list = json.dumps([entry for _, entry in newest]).encode()
-        self._next_look_s = _next_s(started_s)
+        self._next_refresh_s = _next_refresh(started_s)
 
-    def _view(self, id: str) -> "View":
-        directory = self._runs[id]
-        if (view := self._views.get(directory)) is None:
-            status: Status = self._status if directory == self._run else lambda: None
-            view = self._views[directory] = View(id, directory, status, self._is_over)
-        self._views.move_to_end(directory)
-        if len(self._views) > _MAX_CACHED_VIEWS:
-            self._views.popitem(last=False)
-        return view
+    def _new_view(self, id: str, directory: Path) -> "View":
+        status: Status = self._status if directory == self._run else lambda: None
+        return View(id, directory, status, self._is_over)
 
 
 class View:
@@ -110,48 +103,48 @@ class View:
         self._id, self._status, self._is_over = id, status, is_over
         self._contents = RunContents(directory)
         self._lock = threading.Lock()
-        self._next_look_s = -math.inf
+        self._next_refresh_s = -math.inf
         self._view: dict[str, Any] = {}
         self._update = Update(0, b"", is_last=False)
 
-    def next(self, seen: int = 0, patience_s: float = 0.0) -> Update:
-        """Return the newest update, waiting up to `patience_s` for one newer than `seen`."""
-        end = time.monotonic() + patience_s
+    def next(self, seen: int = 0, timeout_s: float = 0.0) -> Update:
+        """Return the newest update, waiting up to `timeout_s` for one newer than `seen`."""
+        end = time.monotonic() + timeout_s
         while True:
             with self._lock:
-                self._look()
-                update, next_look_s = self._update, self._next_look_s
+                self._refresh()
+                update, next_refresh_s = self._update, self._next_refresh_s
             now = time.monotonic()
             if update.number != seen or update.is_last or now >= end:
                 return update
-            self._is_over.wait(max(min(end, next_look_s) - now, 0.0))
+            self._is_over.wait(max(min(end, next_refresh_s) - now, 0.0))
 
-    def entry(self) -> "_Entry":
+    def entry(self) -> _Entry:
         """The run's entry in the list of runs, without its id."""
         with self._lock:
-            self._look()
+            self._refresh()
             status = self._view["status"]
         entry = {key: status[key] for key in ("name", "state", "rounds")}
         return entry | {"closed": status["closed_rounds"]}
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Read new rounds, unless the last read is recent."""
         started_s, is_last = time.monotonic(), self._is_over.is_set()
-        if started_s < self._next_look_s and is_last == self._update.is_last:
+        if started_s < self._next_refresh_s and is_last == self._update.is_last:
             return
         self._view = {"id": self._id, **self._contents.view(self._status())}
         text = json.dumps(self._view).encode()
         number = self._update.number + (text != self._update.text)
-        self._update, self._next_look_s = Update(number, text, is_last), _next_s(started_s)
+        self._update, self._next_refresh_s = Update(number, text, is_last), _next_refresh(started_s)
 
 
-def _next_s(started_s: float) -> float:
+def _next_refresh(started_s: float) -> float:
     """The time of the next read, chosen to leave most of the CPU to the run."""
     now = time.monotonic()
     return now + max(_INTERVAL_S, _PAUSE * (now - started_s))
 
 
-def _changed(directory: Path) -> _Times:
+def _modification_times(directory: Path) -> _Times:
     files = (directory / "rounds.jsonl", directory / "summary.json")
     return tuple([file.stat().st_mtime_ns if file.exists() else 0 for file in files])
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from comlad.config import EXPIRY_WARNING_S
 from comlad.runs import RoundRecord, RunStatus, device_table, printable
-from comlad_server._events import Event, format_devices, format_ids
+from comlad_server._events import Event, format_event, format_ids
 
 logger = logging.getLogger("comlad_server")
 
@@ -96,10 +96,7 @@ class EventLog:
             case kind if kind in _LINES:
                 level, text = _LINES[kind]
                 if logger.isEnabledFor(level):
-                    shown = event
-                    if "devices" in event:
-                        shown = event | {"devices": format_devices(event["devices"])}
-                    logger.log(level, "%s", text.format_map(shown), extra=event)
+                    logger.log(level, "%s", format_event(text, event), extra=event)
 
     def _log_round(self, record: RoundRecord) -> None:
         number = record.round
@@ -138,10 +135,9 @@ class EventLog:
         self._stray_lines[device] += 1
         if (lines := self._stray_lines[device]) <= _STRAY_LINES:
             self._stray[device] = 1
+            text = "stray reply of device %d: %s%s"
             last = "; suppressing further lines for up to a minute" * (lines == _STRAY_LINES)
-            logger.warning(
-                "stray reply of device %d: %s%s", device, event["reason"], last, extra=event
-            )
+            logger.warning(text, device, event["reason"], last, extra=event)
 
     def _log_stray_counts(self) -> None:
         """Log the number of stray replies of each device that had several in a round."""

@@ -30,42 +30,45 @@ class Operations:
         self._health = HealthService()
         log = EventLog(experiment.devices.count)
         self._is_healthy = False  # whether devices can connect
+        self._metrics: str | None = None  # the address
         self._dashboard: Dashboard | None = None
         self._tables: asyncio.Task[None] | None = None
-        self.observe = fan_out([self._tracker.observe, log.observe, observer, self._set_health])
+        self.observe = fan_out([self._tracker.observe, log.observe, observer, self._observe_end])
 
     def restore(self, records: Iterable[RoundRecord]) -> None:
         """Add the rounds of a finished run to the status, without logging them."""
         for record in records:
             self._tracker.observe({"event": "round", "record": record})
 
-    def observe_start(self, address: str, metrics: str | None) -> None:
+    async def start(self, server: grpc.aio.Server, address: str) -> None:
+        """Start the gRPC server, and announce the addresses."""
+        await server.start()
+        self._is_healthy = True
         self.observe({"event": "listening", "address": address})
-        if metrics is not None:
-            self.observe({"event": "metrics", "address": metrics})
+        if self._metrics is not None:
+            self.observe({"event": "metrics", "address": self._metrics})
 
     @asynccontextmanager
-    async def offered_by(
+    async def serving(
         self, server: grpc.aio.Server, metrics: str | None, table_s: float | None
-    ) -> AsyncIterator[str | None]:
-        """Offer the services while the block runs; yields the address of the metrics, if any.
-
-        The gRPC server must start inside the block and stop after it.
-        """
+    ) -> AsyncIterator[None]:
+        """Run the services. The gRPC server must start inside the block and stop after it."""
         async with AsyncExitStack() as stack:
             if metrics is not None:
                 served = serve_metrics(metrics, self._tracker, lambda: self._is_healthy)
-                metrics = stack.enter_context(served)
+                self._metrics = stack.enter_context(served)
             self._watch.add_to(server)
             self._health.add_to(server)
             stack.callback(self._health.end)
             stack.push_async_callback(self.end)
             if table_s is not None:
                 self._tables = asyncio.create_task(self._log_tables(table_s))
-            yield metrics
+            yield
 
     @asynccontextmanager
-    async def shown_on(self, dashboard: Dashboard | None, directory: Path) -> AsyncIterator[None]:
+    async def serving_dashboard(
+        self, dashboard: Dashboard | None, directory: Path
+    ) -> AsyncIterator[None]:
         """Serve the dashboard, if any, while the block runs."""
         if dashboard is None:
             yield
@@ -96,12 +99,9 @@ class Operations:
             await asyncio.sleep(interval_s)
             log_table(self._tracker.status())
 
-    def _set_health(self, event: Event) -> None:
-        match event["event"]:
-            case "listening":
-                self._is_healthy = True
-            case "stopping" | "stopped" | "finished":
-                self._is_healthy = False
-                self._health.end()
-                if event["event"] == "stopping" and self._dashboard is not None:
-                    self._dashboard.hurry()
+    def _observe_end(self, event: Event) -> None:
+        if event["event"] in ("stopping", "stopped", "finished"):
+            self._is_healthy = False
+            self._health.end()
+        if event["event"] == "stopping" and self._dashboard is not None:
+            self._dashboard.hurry()

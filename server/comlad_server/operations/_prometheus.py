@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Metric, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from comlad.config import check_address
+from comlad.config import check_address, split_address
 from comlad.runs import RunStatus
 from comlad_server._transport import cannot_listen
 from comlad_server.operations._tracker import StatusTracker
@@ -33,9 +33,7 @@ class MetricsCollector(Collector):
         self._tracker = tracker
 
     def collect(self) -> Iterator[Metric]:
-        status = self._tracker.status()
-        yield from _run_metrics(status)
-        yield from _device_metrics(status)
+        return _metrics(self._tracker.status())
 
 
 @contextmanager
@@ -44,17 +42,17 @@ def serve_metrics(
 ) -> Iterator[str]:
     """Serve /metrics and /health while the block runs; yields the address with the actual port."""
     check_address("--metrics", address)
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     registry = CollectorRegistry()
     registry.register(MetricsCollector(tracker))
     try:
-        server, thread = start_http_server(int(port), host.strip("[]"), registry)
+        server, thread = start_http_server(port, host, registry)
     except OSError as error:
         raise cannot_listen("--metrics", address) from error
     server.set_app(_with_health(cast(WSGIApplication, server.get_app()), is_healthy))
     server.socket.listen(_WAITING_CONNECTIONS)
     try:
-        yield f"{host}:{server.server_port}"
+        yield f"{address.rpartition(':')[0]}:{server.server_port}"
     finally:
         server.shutdown()
         server.server_close()
@@ -74,18 +72,16 @@ def _with_health(metrics: WSGIApplication, is_healthy: Callable[[], bool]) -> WS
     return answer
 
 
-def _run_metrics(status: RunStatus) -> Iterator[Metric]:
+def _metrics(status: RunStatus) -> Iterator[Metric]:
     yield CounterMetricFamily("comlad_rounds", "Rounds closed.", value=status.closed_rounds)
-    yield GaugeMetricFamily("comlad_round", "The open round.", value=status.closed_rounds)
-    if status.loss is not None:
-        text = "Loss of the last evaluated model."
-        yield GaugeMetricFamily("comlad_loss", text, value=status.loss)
-    if status.accuracy is not None:
-        text = "Accuracy of the last evaluated model on held-out samples."
-        yield GaugeMetricFamily("comlad_accuracy", text, value=status.accuracy)
-    if status.checkpoint_round is not None:
-        text = "The round from which the newest checkpoint continues."
-        yield GaugeMetricFamily("comlad_checkpoint_round", text, value=status.checkpoint_round)
+    for name, text, value in (
+        ("round", "The open round.", status.closed_rounds),
+        ("loss", "Loss of the last evaluated model.", status.loss),
+        ("accuracy", "Accuracy of the last evaluated model on held-out samples.", status.accuracy),
+        ("checkpoint_round", "Rounds in the newest checkpoint.", status.checkpoint_round),
+    ):
+        if value is not None:
+            yield GaugeMetricFamily(f"comlad_{name}", text, value=value)
     text = "Duration of the closed rounds by phase."
     yield _labelled(CounterMetricFamily, "comlad_round_seconds", text, "phase", status.phases)
     text = "Bytes of all devices by layer; up is from device to server."
@@ -98,12 +94,9 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
     if status.audited:
         text = "Updates recomputed by audits."
         yield CounterMetricFamily("comlad_audits", text, value=status.audited)
-    text = "When a certificate expires, as Unix time."
+    text = "Expiry time of a certificate, in Unix time."
     name = "comlad_certificate_expiration_timestamp_seconds"
     yield _labelled(GaugeMetricFamily, name, text, "certificate", status.certificates)
-
-
-def _device_metrics(status: RunStatus) -> Iterator[Metric]:
     late = sum(device.late for device in status.devices)
     states = {"expected": len(status.devices), "connected": status.connected, "late": late}
     yield _labelled(GaugeMetricFamily, "comlad_devices", "Devices by state.", "state", states)

@@ -30,6 +30,7 @@ _HealthContext = grpc.aio.ServicerContext[HealthCheckRequest, HealthCheckRespons
 _WATCH = pb.DESCRIPTOR.services_by_name["WatchService"].full_name
 _TRAINING = training_pb2.DESCRIPTOR.services_by_name["TrainingService"].full_name
 _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
+_CHECKED = ("", _TRAINING, _WATCH)  # the names that a health check may ask for
 
 
 class WatchService:
@@ -40,8 +41,7 @@ class WatchService:
     """
 
     def __init__(self, tracker: StatusTracker, peers: Peers) -> None:
-        self._tracker = tracker
-        self._peers = peers
+        self._tracker, self._peers = tracker, peers
         self._watchers: set[asyncio.Task[Any]] = set()
         self._run_is_over = asyncio.Event()
         self._encoded = -1, b""  # the change count, and the status at that count
@@ -79,12 +79,7 @@ class WatchService:
         task = asyncio.current_task()
         assert task is not None  # gRPC runs each call in one
         self._watchers.add(task)
-        try:
-            await self._send_changes(context)
-        finally:
-            self._watchers.discard(task)
-
-    async def _send_changes(self, context: _Context) -> None:
+        task.add_done_callback(self._watchers.discard)
         sent = -1
         while True:
             is_last = self._run_is_over.is_set()
@@ -126,8 +121,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
     async def Check(
         self, request: HealthCheckRequest, context: _HealthContext
     ) -> HealthCheckResponse:
-        """The status of a service; NOT_FOUND for an unknown name."""
-        if not _is_served(request.service):
+        if request.service not in _CHECKED:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
         if self._run_is_over.is_set():
             return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
@@ -135,14 +129,10 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     async def Watch(self, request: HealthCheckRequest, context: _HealthContext) -> None:
         """Send the status of a service now, and NOT_SERVING when the run is over."""
-        if not _is_served(request.service):
+        if request.service not in _CHECKED:
             await context.write(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))
         elif not self._run_is_over.is_set():
             await context.write(HealthCheckResponse(status=HealthCheckResponse.SERVING))
         await self._run_is_over.wait()
-        if _is_served(request.service):
+        if request.service in _CHECKED:
             await context.write(HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING))
-
-
-def _is_served(service: str) -> bool:
-    return service in ("", _TRAINING, _WATCH)

@@ -12,11 +12,11 @@ from expected_errors import raises
 from comlad.config import (
     load_announced_references,
     load_references,
-    loaded_class,
     loaded_function,
     referenced_files,
     without_directories,
 )
+from comlad.config._plugin_files import loaded_class
 from comlad.errors import ErrorCode
 
 MIRROR = """

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from samples import small, with_estimator
 
-from comlad.config import loaded_class
+from comlad.config._plugin_files import loaded_class
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
 from comlad.session import simulate

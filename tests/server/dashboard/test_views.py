@@ -95,7 +95,7 @@ def test_a_run_is_read_once_for_all_who_look(runs: Path, monkeypatch: pytest.Mon
     def look() -> None:
         seen = 0
         while not is_over.is_set():
-            seen = view.next(seen, patience_s=10.0).number
+            seen = view.next(seen, timeout_s=10.0).number
 
     threads = [threading.Thread(target=look) for _ in range(8)]
     for thread in threads:
@@ -115,7 +115,7 @@ def test_the_last_update_does_not_wait(runs: Path) -> None:
     first = view.next()
 
     threading.Timer(0.1, is_over.set).start()
-    last = view.next(first.number, patience_s=60.0)
+    last = view.next(first.number, timeout_s=60.0)
 
     assert (first.is_last, last.is_last) == (False, True)
     assert last.number == first.number  # nothing has changed

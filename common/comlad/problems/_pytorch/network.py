@@ -18,7 +18,7 @@ from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, settin
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.process.allocator import MAX_KEPT_BYTES
-from comlad.process.threads import lasting_pool, use_torch_threads
+from comlad.process.threads import fork_safe_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ Tensors = Sequence[Any]
 # The alignment of PyTorch's tensors, in bytes.
 _ALIGNED = 64
 # All threads share PyTorch's global generators, so all random draws run in this one thread.
-_DRAWS = lasting_pool(1, "torch-draws")
+_DRAWS = fork_safe_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):

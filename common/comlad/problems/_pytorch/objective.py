@@ -28,7 +28,7 @@ from comlad.problems._pytorch.huggingface import savable_submodule, save_full_mo
 from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
 from comlad.problems._subsets import SampleObjective
 from comlad.process.cores import available_cores
-from comlad.process.threads import lasting_pool, use_torch_threads
+from comlad.process.threads import fork_safe_pool, use_torch_threads
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ class TorchObjective(SampleObjective):
         cores = available_cores() if network.device.type == "cpu" else 1
         self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
         limit_threads = partial(use_torch_threads, self._inner_threads)
-        self._pool = lasting_pool(self.threads, "torch", limit_threads)
+        self._pool = fork_safe_pool(self.threads, "torch", limit_threads)
 
     @abstractmethod
     def _build(self) -> Any:

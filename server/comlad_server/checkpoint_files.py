@@ -10,7 +10,6 @@ can then be a hard link to that file.
 
 import json
 import os
-import re
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
@@ -27,12 +26,10 @@ from comlad.errors import ConfigError
 _FORMAT = 6
 _HEADER, _MODEL = "header", "model"
 _DIGEST_BYTES = 32
-_NAME = re.compile(r"round-\d{10}\.npz")
 _LARGE_BYTES = 2**24
 
 
 def checkpoint_path(directory: Path, rounds: int) -> Path:
-    """The path of a run's checkpoint after the given number of rounds."""
     return directory / "checkpoints" / f"round-{rounds:010}.npz"
 
 
@@ -60,8 +57,7 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
     try:
         with path.open("rb") as file:
             _check_digest(file)
-            with np.load(file, allow_pickle=False) as members:
-                arrays = {name: members[name] for name in members.files}
+            arrays = dict(np.load(file, allow_pickle=False))
         header = json.loads(arrays.pop(_HEADER).tobytes())
         version, _ = header["format"], header["experiment"]
         if _MODEL in header:
@@ -70,17 +66,14 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
                     raise ValueError(f"{model.name} does not match its digest")
             arrays[_MODEL] = np.load(model, allow_pickle=False)
     except FileNotFoundError as error:
-        lacking = (
-            f"requires the missing file {error.filename}" if path.exists() else "does not exist"
-        )
-        raise ConfigError(lacking, code="unreadable") from error
+        problem = f"requires the missing {error.filename}" if path.exists() else "does not exist"
+        raise ConfigError(problem, code="unreadable") from error
     except (
         *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),
         *(zipfile.BadZipFile, zlib.error, RuntimeError),
     ) as error:
-        raise ConfigError(
-            f"is corrupt or is not a checkpoint ({error})", code="unreadable"
-        ) from error
+        problem = f"is corrupt or is not a checkpoint ({error})"
+        raise ConfigError(problem, code="unreadable") from error
     if version != _FORMAT:
         message = f"has format {version!r}, but this version of comlad reads format {_FORMAT}"
         raise ConfigError(message, code="unreadable")
@@ -115,14 +108,13 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
                     remove_checkpoint(other)
             os.link(saved, path)
             return
-    np.save(path, model)
+    with replacing(path) as file:  # a partial model must not look like a result
+        np.save(file, model)
 
 
 def list_checkpoints(directory: Path) -> list[Path]:
     """List the checkpoints in a directory, newest first."""
-    with suppress(OSError):
-        return sorted((p for p in directory.iterdir() if _NAME.fullmatch(p.name)), reverse=True)
-    return []
+    return sorted(directory.glob(f"round-{'[0-9]' * 10}.npz"), reverse=True)
 
 
 def sync_directory(directory: Path) -> None:
