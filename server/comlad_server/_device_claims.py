@@ -14,10 +14,10 @@ class Claims:
 
     def __init__(self) -> None:
         self.samples: dict[int, int] = {}  # by device id
-        self.held_out: dict[int, int] = {}  # of devices that send Reports
-        self.scales: dict[int, Scales] = {}  # of devices that have reported them
+        self.held_out: dict[int, int] = {}  # sample counts of the devices that send Reports
+        self.scales: dict[int, Scales] = {}  # feature statistics
         self._metrics: list[ClaimedMetrics] = []
-        self._rounds: dict[int, int] = {}  # of the latest metrics of each device
+        self._rounds: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
         self._mismatched: dict[int, str] = {}  # builds that round differently
 

@@ -32,10 +32,9 @@ class LinkCounter:
         if name is None:
             return
         # Keep devices whose stream has ended: their packets may still be in flight.
-        devices = self._devices.get(name, stream.devices)
+        devices = self._devices.setdefault(name, stream.devices)
         if set(stream.devices) - set(devices):
-            devices = tuple(sorted({*devices, *stream.devices}))
-        self._devices[name] = devices
+            self._devices[name] = tuple(sorted({*devices, *stream.devices}))
 
     def count(
         self, streams: Iterable[Stream], others: Collection[Stream]

@@ -51,11 +51,11 @@ def write_audit(
     audit, round = auditor.audit, auditor.audit.plan.round
     assert audit.record is not None
     if auditor.settings.keep_replies:
-        arrays: _Arrays = {}
+        arrays: dict[str, Any] = {}
         for device, sent in audit.sent.items():
             arrays |= _reply_arrays(str(device), sent)
         (folder := directory / AUDITS / "replies").mkdir(parents=True, exist_ok=True)
-        (folder / f"{round}.npz").write_bytes(_pack(arrays))
+        np.savez(folder / f"{round}.npz", **arrays)
     for finding in audit.record.findings:
         if (file := _folder(directory, finding) / "finding.json").exists():
             continue  # this round is being repeated after a restart
@@ -163,7 +163,7 @@ def last_link(directory: Path) -> bytes:
 def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:
     """Write case.npz, and return the related keys of finding.json."""
     plan = case.assignment
-    arrays = {"model": plan.model, **_reply_arrays("sent", case.sent)}
+    arrays: dict[str, Any] = {"model": plan.model, **_reply_arrays("sent", case.sent)}
     states = {name: state for name in _STATES if (state := getattr(case, name)) is not None}
     for name, state in states.items():
         # Stored by index: the device chose the names, which may be invalid in a zip file.
@@ -171,7 +171,7 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
     if verdict.expected is not None:
         arrays["expected"] = verdict.expected
     with replacing(folder / "case.npz") as draft:
-        draft.write(data := _pack(arrays))
+        np.savez(draft, **arrays)
     return {
         "plan_id": plan.plan_id,
         "task": int(plan.tasks[0]),
@@ -183,7 +183,7 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
         "states": {name: list(state) for name, state in states.items()},
         "scale": verdict.scale,
         "tolerance": verdict.tolerance,
-        "sha256": sha256(data).hexdigest(),
+        "sha256": sha256((folder / "case.npz").read_bytes()).hexdigest(),
         "versions": {"comlad": version("comlad"), "build": describe_build()},
     }
 
@@ -205,11 +205,6 @@ def _reply_arrays(prefix: str, sent: SentReply) -> _Arrays:
 
 def _reply(arrays: _Arrays, prefix: str) -> SentReply:
     return SentReply(*(bytes(arrays.get(f"{prefix}/{name}", b"")) for name in SentReply._fields))
-
-
-def _pack(arrays: Mapping[str, Any]) -> bytes:
-    np.savez(file := BytesIO(), **arrays)
-    return file.getvalue()
 
 
 def _unpack(data: bytes) -> _Arrays:

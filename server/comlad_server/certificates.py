@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import count
@@ -80,7 +81,7 @@ async def wait_for_clock(directory: Path) -> None:
 
 
 def read_caught_keys(directory: Path) -> dict[int, str]:
-    """Read why audits revoked certificates, by serial number."""
+    """Read the reason for each certificate that an audit revoked, by serial number."""
     reasons = {}
     for file in sorted(directory.glob("caught/*.txt")):
         with reading(file):
@@ -114,13 +115,11 @@ def expiry_dates(keys: Keys) -> dict[str, float]:
 
 def file_times(directory: Path, *names: str) -> FileTimes:
     """The modification times of these files; None for a missing file."""
-    times: list[int | None] = []
+    times: dict[str, int] = {}
     for name in names:
-        try:
-            times.append((directory / name).stat().st_mtime_ns)
-        except OSError:
-            times.append(None)
-    return tuple(times)
+        with suppress(OSError):
+            times[name] = (directory / name).stat().st_mtime_ns
+    return tuple(map(times.get, names))
 
 
 def _load(path: Path, data: bytes) -> x509.Certificate:

@@ -66,7 +66,7 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
                     raise ValueError(f"{model.name} does not match its digest")
             arrays[_MODEL] = np.load(model, allow_pickle=False)
     except FileNotFoundError as error:
-        problem = f"requires the missing {error.filename}" if path.exists() else "does not exist"
+        problem = f"needs {error.filename}, which is missing" if path.exists() else "does not exist"
         raise ConfigError(problem, code="unreadable") from error
     except (
         *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError
 from comlad.runs import read_summary
+from comlad_server.certificates import file_times
 from comlad_server.dashboard._contents import RunContents, find_runs
 
 # The minimum interval between two reads of a run's files, or two scans for runs.
@@ -80,7 +81,7 @@ class Views:
         entries = {}
         for id, directory in self._runs.items():
             with suppress(OSError, ValueError, KeyError, ConfigError):  # it is being written
-                times = _modification_times(directory)
+                times = tuple(t or 0 for t in file_times(directory, "rounds.jsonl", "summary.json"))
                 known, entry = self._entries.get(directory, (None, {}))
                 # The files of a killed run do not change, so always reread unfinished runs.
                 if times != known or entry["state"] in ("waiting", "training"):
@@ -142,11 +143,6 @@ def _next_refresh(started_s: float) -> float:
     """The time of the next read, chosen to leave most of the CPU to the run."""
     now = time.monotonic()
     return now + max(_INTERVAL_S, _PAUSE * (now - started_s))
-
-
-def _modification_times(directory: Path) -> _Times:
-    files = (directory / "rounds.jsonl", directory / "summary.json")
-    return tuple([file.stat().st_mtime_ns if file.exists() else 0 for file in files])
 
 
 def _summary_entry(directory: Path) -> _Entry | None:

@@ -49,18 +49,7 @@ def serve_metrics(
         server, thread = start_http_server(port, host, registry)
     except OSError as error:
         raise cannot_listen("--metrics", address) from error
-    server.set_app(_with_health(cast(WSGIApplication, server.get_app()), is_healthy))
-    server.socket.listen(_WAITING_CONNECTIONS)
-    try:
-        yield f"{address.rpartition(':')[0]}:{server.server_port}"
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
-
-
-def _with_health(metrics: WSGIApplication, is_healthy: Callable[[], bool]) -> WSGIApplication:
-    """Add /health, which answers with status 200 or 503."""
+    metrics = cast(WSGIApplication, server.get_app())
 
     def answer(environment: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if environment["PATH_INFO"] != "/health":
@@ -69,7 +58,14 @@ def _with_health(metrics: WSGIApplication, is_healthy: Callable[[], bool]) -> WS
         start_response(status, [("Content-Type", "text/plain")])
         return [b""]
 
-    return answer
+    server.set_app(answer)
+    server.socket.listen(_WAITING_CONNECTIONS)
+    try:
+        yield f"{address.rpartition(':')[0]}:{server.server_port}"
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()
 
 
 def _metrics(status: RunStatus) -> Iterator[Metric]:

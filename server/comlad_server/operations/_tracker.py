@@ -29,7 +29,7 @@ class StatusTracker:
         self._lock = threading.Lock()
         self._name, self._rounds = experiment.name, experiment.rounds
         self._state, self._reason = RunState.WAITING, ""
-        # Not the session's totals, which change without the lock.
+        # Separate from the session's totals, which change without holding the lock.
         self._totals = Totals(experiment.devices.count)
         self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
         if resumed is not None:

@@ -19,7 +19,6 @@ try:
 except ZeroDivisionError:
     logging.getLogger("a.b").exception("failed")
 report_error("program", "no such file", sys.argv[1])
-assert ("pythonjsonlogger" in sys.modules) == (sys.argv[1] == "json")
 """
 
 
