@@ -76,7 +76,7 @@ def test_a_dataset_is_only_for_the_devices_to_which_it_was_announced(
             second.fetch_dataset(sha256)
 
     assert error.value.code() == grpc.StatusCode.NOT_FOUND
-    assert sha256.hex() in error.value.details()
+    assert sha256.hex() in str(error.value.details())
 
 
 def test_a_token_is_valid_on_any_connection_with_its_key_until_its_stream_ends(

@@ -167,6 +167,7 @@ def test_a_device_refuses_to_train_on_data_that_does_not_fit(
     assert closed == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("source", "message"),
     [

@@ -37,6 +37,7 @@ def last_missing(server: LoopbackServer) -> Collection[int] | None:
     return server.rounds()[-1].participation.missing if server.rounds() else None
 
 
+@pytest.mark.long
 def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> None:
     experiment = tables(quorum=5, deadline_s=0.3, repeats=1000)
 

@@ -112,7 +112,7 @@ def test_train_the_right_model_and_explain_every_delay(
     hosts[0].until_logged("unknown host twice")
     hosts[0].write("hosts", "10.77.0.250 twice", f"{network.server_host(0)} twice")
     hosts[1].until_logged(f"connection refused at {network.server_host(1)}")
-    server.until_logged("and it is 1977-")
+    server.until_logged("clock shows 1977-")
     server.set_clock("+0")
     hosts[1].until_logged("clock shows 1977-")
     hosts[1].set_clock("+0")

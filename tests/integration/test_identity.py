@@ -271,7 +271,7 @@ class TestSeveralConnectionsWithOneKey:
                 summary = server.finish()
 
         assert ended.value.code() == grpc.StatusCode.ABORTED
-        assert "newer connection" in ended.value.details()
+        assert "newer connection" in str(ended.value.details())
         assert second.status == grpc.StatusCode.ALREADY_EXISTS.value[0]
         assert [record["missing"] for record in read_rounds(server.out)] == [[], []]
         assert summary["faults"]["by_device"] == {"0": {"missing": 0, "rejected": 0, "stray": 1}}

@@ -76,6 +76,7 @@ def test_does_not_stay_if_all_devices_were_told(tmp_path: Path) -> None:
     assert server.count("staying") == 0
 
 
+@pytest.mark.long
 def test_holds_a_finished_run_and_writes_only_json(tmp_path: Path) -> None:
     """As a pod that is restarted after the end."""
     with loopback_server(SMALL, tmp_path) as first, first.devices(range(4)):

@@ -82,10 +82,12 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return in_namespaces(experiment(), out, uplink="20mbit", downlink="20mbit")
 
 
+@pytest.mark.long
 def test_the_summary_says_that_connections_are_insecure(run: Run) -> None:
     assert run.summary["transport"] == "insecure"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("direction", ["up", "down"])
 class TestBytesByLayer:
     def test_grow_from_layer_to_layer(self, run: Run, direction: str) -> None:
@@ -132,6 +134,7 @@ class TestBytesByLayer:
         assert run.summary["wall_seconds"] >= seconds > 0.2
 
 
+@pytest.mark.long
 def test_gives_the_results_of_the_simulation(run: Run, tmp_path: Path) -> None:
     with Results(tmp_path, run.prepared.experiment) as results:
         alone = run_inprocess(run.prepared, results)

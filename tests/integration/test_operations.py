@@ -130,6 +130,7 @@ def test_json_logs_have_the_events_of_a_run(observed: Observed) -> None:
     assert device_log[-1]["rounds"] == 10
 
 
+@pytest.mark.long
 def test_only_a_watcher_s_key_allows_to_watch(
     tmp_path: Path, keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

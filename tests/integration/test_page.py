@@ -108,6 +108,7 @@ def test_a_signal_to_all_processes_leaves_the_page(tmp_path: Path) -> None:
     assert "the dashboard failed" not in log
 
 
+@pytest.mark.long
 def test_an_address_in_use_is_refused_before_the_run(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"

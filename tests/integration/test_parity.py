@@ -65,7 +65,10 @@ SPARSE = {"kind": "random-sparsification", "keep": 0.2}
     [
         LAD,
         # comlad-byzantine has to know in which rounds to attack, and the honest vectors.
-        LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch_size": 2}},
+        pytest.param(
+            LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch_size": 2}},
+            marks=pytest.mark.long,
+        ),
     ],
     ids=["fixed Byzantine devices", "redrawn omniscient devices"],
 )

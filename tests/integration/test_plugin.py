@@ -13,7 +13,7 @@ from document_text import files_in
 
 from comlad.config import read_toml
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 PLUGIN = Path(__file__).parent.parent / "plugin"
 EXPERIMENT: dict[str, Any] = {
@@ -67,7 +67,6 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-@pytest.mark.long
 def test_both_engines_run_components_of_another_package(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -83,7 +82,6 @@ def test_both_engines_run_components_of_another_package(
     assert len(models) == 1
 
 
-@pytest.mark.long
 def test_list_shows_the_package_of_a_component(environment: dict[str, str]) -> None:
     listed = run_comlad("list", env=environment).stdout
 

@@ -189,6 +189,7 @@ def test_run_warns_once_of_an_attack_without_effect(engine: str, tmp_path: Path)
     assert len(re.findall(r"comlad: .*sign-flip.*factor = 1", done.stderr)) == 1
 
 
+@pytest.mark.long
 def test_server_warns_of_an_attack_without_effect(tmp_path: Path) -> None:
     with serving(SMALL | {"attack": {"kind": "sign-flip"}}, tmp_path) as running:
         assert re.search(r"WARNING .*\[attack\]", running.log())

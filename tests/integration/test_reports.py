@@ -98,6 +98,7 @@ def test_reports_are_in_all_results_as_claims(
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_the_honest_devices_of_a_local_run_report(
     files: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
