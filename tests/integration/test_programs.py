@@ -20,6 +20,7 @@ from cluster import (
     summary_in,
     write_experiment_file,
 )
+from packaging.requirements import Requirement
 
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
@@ -393,12 +394,14 @@ def test_a_device_process_fits_its_container() -> None:
 def test_installs_in_less_than_160_mb() -> None:
     wanted, sizes = ["comlad"], {}
     while wanted:
-        name = re.split(r"[^\w.-]", wanted.pop())[0]
+        name = wanted.pop()
         if name not in sizes:
             package = distribution(name)
             paths = [Path(file.locate()) for file in package.files or ()]
             sizes[name] = sum(path.stat().st_size for path in paths if path.exists())
-            wanted += [line for line in package.requires or () if "extra ==" not in line]
+            for each in map(Requirement, package.requires or ()):
+                if each.marker is None or each.marker.evaluate({"extra": ""}):
+                    wanted.append(each.name)
 
     assert {"numpy", "grpcio", "protobuf", "uvloop"} < set(sizes)
     assert not {"matplotlib", "scikit-learn", "rich"} & set(sizes)
