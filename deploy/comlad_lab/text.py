@@ -8,20 +8,12 @@ from typing import Any
 
 from comlad.config import write_ids
 from comlad.privacy import describe_guarantee
-from comlad.runs import BYTE_UNITS, Finding, printable
+from comlad.runs import describe_audits, printable, readable_bytes
 
 _MAX_RECALLS = 10
 
 # The label and the text of each line.
 Rows = Iterable[tuple[str, str]]
-
-
-def readable_bytes(count: float) -> str:
-    """Format a byte count with a decimal unit and three digits, such as "1.32 MB"."""
-    for unit, size in BYTE_UNITS.items():
-        if count < 999.5 * size or unit == "TB":
-            break
-    return f"{count:.0f} B" if unit == "B" else f"{count / size:#.3g} {unit}".replace(". ", " ")
 
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
@@ -105,14 +97,7 @@ def _privacy(summary: Mapping[str, Any]) -> Rows:
 
 
 def _audits(summary: Mapping[str, Any]) -> Rows:
-    audit = summary["audit"]
-    text = f"{audit['replies']:,} updates recomputed"
-    if audit["state_bytes"]:
-        text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
-    if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
-        text += f"; {added} extra rounds after a failed audit near the end"
-    yield "audits", text if audit["caught"] else f"{text}; all were correct"
-    yield from (("", printable(Finding(**each).sentence)) for each in audit["caught"])
+    return zip_longest(["audits"], map(printable, describe_audits(summary)), fillvalue="")
 
 
 _SKIPPED = "{rounds} rounds without a step; last reason: {last}"

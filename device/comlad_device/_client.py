@@ -48,7 +48,7 @@ from comlad.wire import (
 )
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
-from comlad_device._protection import check_privacy, protected_group
+from comlad_device._protection import Protection, check_privacy, recorded_run
 from comlad_device._reporter import Reporter
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_dataset, fetch_estimator_state
 from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
@@ -110,7 +110,7 @@ class Client:
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
     _reporter: Reporter | None = None
-    _protected: DeviceGroup | None = None  # caches its last reply, which is free to send again
+    _protect: Protection = field(default_factory=Protection)
     _history: StateHistory = field(default_factory=StateHistory)
     _files: StateFiles | None = None
     _has_loaded: bool = False  # true once this run's state files were tried
@@ -126,15 +126,12 @@ class Client:
             ConfigError: The certificates or state files are unusable, or the ledger refuses.
         """
         try:
-            rounds = await self._train_until_over()
-            if self.ledger is not None:
-                self.ledger.finish()
+            with recorded_run(self.ledger):
+                rounds = await self._train_until_over()
             if self._files is not None and self.state == "auto":
                 self._files.delete()
             return rounds
         finally:
-            if self.ledger is not None:
-                self.ledger.settle()
             self._close_files()
 
     async def _train_until_over(self) -> int:
@@ -225,21 +222,19 @@ class Client:
         run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
             self._last_welcome, self._history = run, StateHistory()
-            self._own_data = self._arithmetic = self._model = self._protected = None
+            self._own_data = self._arithmetic = self._model = None
+            self._protect = Protection(self.ledger)
             self._close_files()
             commits = welcome.audited and needs_commitments(welcome.device_state)
             self._committed = CommittedStates(welcome.estimator) if commits else None
             self._hooks = [self._committed] if self._committed else []
         self.devices, self._token = welcome.devices, welcome.token
-        if welcome.local.optimizer is not None:
-            welcome.local.optimizer.load()
+        welcome.local.load()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
         self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
         arrays = self._own_data.arrays or await self._fetch_dataset(channel, welcome)
         group = welcome.group(arrays, self.attack, self.secrets, self.target)
-        if self.ledger is not None:
-            group = self._protected or protected_group(welcome, group, arrays, self.ledger)
-            self._protected = group
+        group = self._protect(welcome, group, arrays)
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)

@@ -8,19 +8,20 @@ To avoid a disk sync in every round, some rounds are reserved in advance. Unused
 released unless the process is killed.
 """
 
+import argparse
 import fcntl
 import json
 import logging
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from comlad.config import read_fields, require
+from comlad.config import DEVICE_ID, read_fields, require
 from comlad.errors import ConfigError, ErrorCode
-from comlad.privacy import check_guarantee, epsilon_of, mu_of
+from comlad.privacy import NO_REPORTS, check_guarantee, epsilon_of, mu_of
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +64,27 @@ class Entry:
     def line(self) -> bytes:
         text = json.dumps({**asdict(self), "mu_squared": self.mu_squared})
         return f"{text:{_LINE_BYTES - 1}}\n".encode()
+
+
+def open_ledger(options: argparse.Namespace, devices: Sequence[int]) -> "Ledger | None":
+    """Open the ledger in the options of comlad-device; None if they set no privacy budget."""
+    if options.ledger is None and options.max_epsilon is None:
+        return None
+    if None in (options.ledger, options.max_epsilon, options.data):
+        message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
+        raise ConfigError(message, code="missing")
+    if DEVICE_ID in options.data and not devices:
+        message = (
+            f"--device is required with --ledger if --data contains {DEVICE_ID}; otherwise, the "
+            "server could select data that belongs to a different ledger"
+        )
+        raise ConfigError(message, key="--device", code="missing")
+    if options.report:
+        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
+    if options.simulate_privacy:
+        message = "--simulate-privacy cannot be combined with --ledger"
+        raise ConfigError(message, key="--simulate-privacy", code="conflict")
+    return Ledger(options.ledger, options.max_epsilon, options.delta)
 
 
 class Ledger:

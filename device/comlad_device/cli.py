@@ -13,7 +13,6 @@ from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
 
 from comlad.config import (
-    DEVICE_ID,
     OptionParser,
     PeerIdentity,
     check_address,
@@ -23,14 +22,13 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
-from comlad.privacy import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_option, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad_device import ATTACK_FAILED
 from comlad_device._certificate import warn_before_expiry
-from comlad_device._ledger import Ledger
+from comlad_device._ledger import open_ledger
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
@@ -69,23 +67,7 @@ def main(arguments: list[str] | None = None) -> None:
 def _client_with_privacy(options: argparse.Namespace) -> "Client":
     client = honest_client(options)
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
-    if options.ledger is None and options.max_epsilon is None:
-        return client
-    if None in (options.ledger, options.max_epsilon, options.data):
-        message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
-        raise ConfigError(message, code="missing")
-    if DEVICE_ID in options.data and not client.devices:
-        message = (
-            f"--device is required with --ledger if --data contains {DEVICE_ID}; otherwise, the "
-            "server could select data that belongs to a different ledger"
-        )
-        raise ConfigError(message, key="--device", code="missing")
-    if options.report:
-        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
-    if options.simulate_privacy:
-        message = "--simulate-privacy cannot be combined with --ledger"
-        raise ConfigError(message, key="--simulate-privacy", code="conflict")
-    client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
+    client.ledger = open_ledger(options, client.devices)
     return client
 
 

@@ -18,6 +18,9 @@ class ServerHook:
     def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
         """Raise MessageError to refuse a process that has sent Ready."""
 
+    def opening(self) -> None:
+        """Called before a round is planned."""
+
     def sending_round(self, devices: Iterable[int]) -> None:
         """Called before a round is sent to these devices."""
 

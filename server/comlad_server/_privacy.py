@@ -35,6 +35,12 @@ def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
     return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
 
 
+def privacy_hooks(experiment: Experiment, results: Results) -> list[ServerHook]:
+    if experiment.privacy is None:
+        return []
+    return [PrivacyBookkeeping(experiment.privacy, experiment.rounds, results)]
+
+
 class PrivacyBookkeeping(ServerHook):
     """Admits only devices that add noise. `sent` counts the rounds of a protected run."""
 

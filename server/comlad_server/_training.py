@@ -22,8 +22,9 @@ from comlad_server._events import Observer
 from comlad_server._hooks import ServerHook
 from comlad_server._link import LinkCounter
 from comlad_server._peers import Peers
-from comlad_server._privacy import PrivacyBookkeeping
+from comlad_server._privacy import privacy_hooks
 from comlad_server._recorder import CheckpointWriter, Recorder
+from comlad_server._weights import WeightWarnings
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results, versions, write_experiment_file
 
@@ -61,8 +62,6 @@ class TrainingRun:
         self._transport, self._max_connections = transport, max_connections
         # Called with the experiment once the devices have reported their feature statistics.
         self.on_scaled: list[Callable[[Prepared], None]] = []
-        self._weight_warnings: list[str] = []
-        self._weighted = 0  # the number of devices that these warnings cover
         self._session = Session(prepared, None if resumed is None else resumed.snapshot)
         self._totals = ServerTotals(self._devices.count)
         if resumed is not None:
@@ -141,7 +140,8 @@ class TrainingRun:
                 if session.is_over:
                     return
                 await self._wait_for_any_device()
-            self._warn_of_weights()
+            for hook in self._hooks:
+                hook.opening()
             started = time.perf_counter()
             opened = session.open_round(connections.ready_devices)
             opened.cohort.samples = connections.claims.samples  # devices may still join
@@ -270,23 +270,13 @@ class TrainingRun:
     def _create_hooks(self, peers: Peers) -> list[ServerHook]:
         """Create the server's counterpart of each feature that needs I/O."""
         experiment, results = self._prepared.experiment, self._results
-        hooks: list[ServerHook] = [
+        audits = [
             Audits(hook, self.connections, results.directory, self._observe, peers)
             for hook in self._session.hooks
             if isinstance(hook, Auditor)
         ]
-        if (privacy := experiment.privacy) is not None:
-            hooks.append(PrivacyBookkeeping(privacy, experiment.rounds, results))
-        return hooks
-
-    def _warn_of_weights(self) -> None:
-        """Warn about devices with too much weight, at the start and whenever a new one joins."""
-        claimed = self.connections.claims.samples
-        known = len(claimed.keys() | self._roster.samples.keys())
-        if known > self._weighted and (weighting := self._roster.weighting(claimed)):
-            self._weighted, former = known, self._weight_warnings
-            self._weight_warnings = weighting.warnings(self._prepared.experiment.aggregator)
-            self._warn(warning for warning in self._weight_warnings if warning not in former)
+        weights = WeightWarnings(experiment.aggregator, self._roster, self.connections, self._warn)
+        return [*audits, *privacy_hooks(experiment, results), weights]
 
     def _warn(self, warnings: Iterable[str]) -> None:
         for warning in warnings:
@@ -300,7 +290,7 @@ class TrainingRun:
         if not self._can_start:
             await self._record_all()  # the wait may be long
         while not self._can_start:
-            if len(self._roster.banned) == self._devices.count:
+            if self._roster.is_empty:
                 raise RoundError("all devices have been banned", code="too-few-replies")
             self._observe({"event": "waiting", "devices": self.connections.absent_devices})
             await self.connections.wait_for_change()

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import read_toml
-from comlad.datasets import open_columns
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
@@ -50,8 +49,7 @@ def finished_summary(directory: Path, prepared: Prepared) -> dict[str, Any] | No
     if not (summary := _summary(directory)) or "stopped" in summary:
         return None
     earlier = read_toml(directory / "experiment.toml")
-    if open_columns(prepared.experiment.problem):
-        prepared = with_earlier_scales(prepared, earlier["problem"])
+    prepared = with_earlier_scales(prepared, earlier["problem"])
     if earlier != json.loads(json.dumps(write_experiment(prepared.experiment))):
         return None
     try:

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from comlad.runs import FAULTS
-from comlad_lab.text import describe_faults, describe_summary, readable_bytes, with_error
+from comlad.runs import FAULTS, readable_bytes
+from comlad_lab.text import describe_faults, describe_summary, with_error
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "evaluation": {"samples": "all"}},

@@ -10,6 +10,7 @@ from numpy.random import Generator
 from numpy.typing import ArrayLike
 
 from comlad.aggregation._aggregation import Aggregation, finite_rows
+from comlad.aggregation._copies import of_rows, total_weight
 from comlad.aggregation._protocol import Aggregator, Context
 from comlad.aggregation._tensors import to_array, to_type_of
 from comlad.aggregation._weighting import (
@@ -70,14 +71,16 @@ def aggregate(
     aggregation, n = Aggregation.of(aggregator), len(matrix)
     context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
     if weights is None:
+        unit = "vectors"
         require(context.f > 0 or f == 0, "f", f, f"must be 0 or at least 1/{n} with {n} vectors")
     else:
+        unit = "samples"
         weighting = Weighting.of(_sample_counts(weights, n), f, noun="vector", are_measured=True)
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
         context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
-    unit, not_finite = "vectors" if weights is None else "samples", ~finite_rows(matrix)
-    count = int((not_finite if context.weights is None else context.weights[not_finite]).sum())
+    not_finite = np.flatnonzero(~finite_rows(matrix))
+    count = total_weight(of_rows(context.weights, not_finite), len(not_finite))
     if count > context.f:
         message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
         raise ConfigError(message, key="vectors", code="not-finite")

@@ -56,6 +56,15 @@ def median_of(values: NDArray[np.float64], weights: Weights | None) -> float:
     return sum(float(value) / 2 for value in middle)
 
 
+def total_weight(weights: Weights | None, n: int) -> int:
+    """W for n vectors."""
+    return n if weights is None else int(weights.sum())
+
+
+def times_weights(values: NDArray[Any], weights: Weights | None) -> NDArray[Any]:
+    return values if weights is None else values * weights
+
+
 def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
     return None if weights is None else weights[rows]
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Matrix, Rows, sum_over_blocks
-from comlad.aggregation._copies import Weights, order_statistic
+from comlad.aggregation._copies import Weights, of_rows, order_statistic, total_weight
 from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache: in values, and in rows and columns.
@@ -51,7 +51,7 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
 
 def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
     """The row with the smallest ball that contains most rows, and that ball's squared radius."""
-    half = (len(gram) if weights is None else int(weights.sum())) // 2
+    half = total_weight(weights, len(gram)) // 2
     squares = _squares_from(gram)
     squares[np.isnan(squares)] = np.inf
     radii = order_statistic(squares, weights, half)
@@ -69,8 +69,7 @@ def finite_gram(
     gram = inner_products(vectors, weights)
     in_range = gram.diagonal() < _LARGEST_SQUARE
     rows = np.flatnonzero(in_range) if order is None else order[in_range[order]]
-    kept, n = (len(rows), len(gram)) if weights is None else (weights[rows].sum(), weights.sum())
-    if kept <= n // 2:
+    if total_weight(of_rows(weights, rows), len(rows)) <= total_weight(weights, len(gram)) // 2:
         raise NormOverflowError("the squared norms of at least half of the vectors overflow")
     return rows, gram[np.ix_(rows, rows)]
 

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Indices, by_columns, weighted_sum
-from comlad.aggregation._copies import as_factors
+from comlad.aggregation._copies import as_factors, times_weights
 from comlad.aggregation._protocol import ColumnReducer, Context, NeedsOneVector, checked_count
 
 
@@ -28,9 +28,7 @@ class Mean(NeedsOneVector):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        if context.weights is not None:
-            values = values * context.weights
-        return np.bincount(indices, values, dimension) / n
+        return np.bincount(indices, times_weights(values, context.weights), dimension) / n
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +57,9 @@ class MeanOfSenders(NeedsOneVector):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        weights = 1.0 if context.weights is None else context.weights
-        senders = np.bincount(indices, weights * (values != 0), dimension)
-        return np.bincount(indices, weights * values, dimension) / np.maximum(senders, 1)
+        senders = np.bincount(indices, times_weights(values != 0, context.weights), dimension)
+        sums = np.bincount(indices, times_weights(values, context.weights), dimension)
+        return sums / np.maximum(senders, 1)
 
 
 def _mean(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:

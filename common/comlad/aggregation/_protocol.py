@@ -9,6 +9,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Indices
+from comlad.aggregation._copies import total_weight
 from comlad.errors import ConfigError
 
 
@@ -40,7 +41,7 @@ class Context:
 
     def count(self, vectors: Sized) -> int:
         """The number of vectors n; with weights, the total weight W."""
-        return len(vectors) if self.weights is None else int(self.weights.sum())
+        return total_weight(self.weights, len(vectors))
 
     def without_equal_weights(self) -> "Context":
         """If all weights equal w, return the unweighted context with f = ⌊F/w⌋."""

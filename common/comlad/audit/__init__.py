@@ -15,7 +15,13 @@ from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
 from comlad.audit._comparison import could_give
 from comlad.audit._draw import Draw, expected_rounds
 from comlad.audit._kept_replies import KeptReplies
-from comlad.audit._settings import COMMITMENT_BYTES, MAX_TOLERANCE, Audit, needs_commitments
+from comlad.audit._settings import (
+    COMMITMENT_BYTES,
+    MAX_TOLERANCE,
+    Audit,
+    needs_commitments,
+    with_audit_defaults,
+)
 from comlad.audit._verifier import Case, Verdict, Verifier, arithmetic_risk
 
 __all__ = [
@@ -38,4 +44,5 @@ __all__ = [
     "expected_rounds",
     "needs_commitments",
     "reassigned",
+    "with_audit_defaults",
 ]

@@ -1,6 +1,7 @@
 """The [audit] table."""
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 from comlad.config import require
 from comlad.errors import ConfigError
@@ -81,6 +82,17 @@ class Audit:
         is_rare = self.per_round is None and needs_commitments(state)
         per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)
         return replace(self, per_round=per_round, alert=alert if self.alert is None else self.alert)
+
+
+def with_audit_defaults(
+    tables: dict[str, Any], problem: object
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the experiment's tables with the defaults of [audit], and the keys that it sets."""
+    # `Audit.resolved` chooses these two, because they depend on the estimator.
+    keys = [f"audit.{key}" for key in ("per_round", "alert") if key not in tables["audit"]]
+    if getattr(problem, "device", None) != "auto":
+        return tables, keys
+    return {**tables, "problem": {**tables["problem"], "device": "cpu"}}, [*keys, "problem.device"]
 
 
 def needs_commitments(state: StateLayout) -> bool:

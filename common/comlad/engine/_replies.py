@@ -53,7 +53,7 @@ class Replies:
         """Validate replies and accept the valid ones. Returns the errors by position, ascending.
 
         The caller must `reject` the devices of the failed replies. An error is a MessageError
-        unless a custom compressor has a bug, which must not lose the other devices' replies.
+        unless a custom compressor or a hook has a bug, which must not lose the other replies.
         """
         errors, seen, missing = dict[int, Exception](), set[int](), self.cohort.missing
         by_format = defaultdict[int, list[tuple[int, Reply]]](list)
@@ -69,7 +69,7 @@ class Replies:
                     self.cohort.ignored.remove(device)
                 else:
                     raise self.not_expected(device)
-            except MessageError as error:
+            except Exception as error:
                 errors[position] = error
         size = max(_BLOCK // self.method.width, 1)
         for group in by_format.values():

@@ -133,6 +133,11 @@ class Roster:
         exclusions = self._exclusions.items()
         return {i: each.reason for i, each in exclusions if each.first_round is not None}
 
+    @property
+    def is_empty(self) -> bool:
+        """True if every device is banned, so that no round can ever start again."""
+        return len(self.banned) == self.devices.count
+
     def ban(self, device: int, reason: str, first_round: int) -> None:
         """Exclude a device for the rest of the run, including the open round."""
         self._exclusions[device] = _Exclusion(reason, first_round)

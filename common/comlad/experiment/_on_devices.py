@@ -36,7 +36,9 @@ def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prep
 
 
 def with_earlier_scales(prepared: Prepared, table: Mapping[str, Any]) -> Prepared:
-    """Prepare the experiment again with the feature scales in an earlier run's [problem] table."""
+    """Take any unknown feature scales from an earlier run's [problem] table."""
+    if not open_columns(prepared.experiment.problem):
+        return prepared
     problem = with_scales_of(prepared.experiment.problem, table)
     return prepare(replace(prepared.experiment, problem=problem))
 

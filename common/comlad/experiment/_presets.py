@@ -13,6 +13,7 @@ from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, require
 from comlad.datasets import SampleData
 from comlad.engine import Devices
+from comlad.errors import ConfigError
 from comlad.method import Local
 from comlad.problems import Problem
 
@@ -178,6 +179,14 @@ PRESETS: Registry[Preset] = Registry(
         "robust-low-bandwidth": RobustLowBandwidth,
     },
 )
+
+
+def check_optimizer(preset: Preset, name: str, local: Local) -> None:
+    """Raise ConfigError if the preset requires a local optimizer and there is none."""
+    if local.optimizer is None and preset.needs_optimizer:
+        example = '{ kind = "adamw", learning_rate = 2e-4 }'
+        message = f"{name} requires a local optimizer; set local.optimizer = {example}"
+        raise ConfigError(message, key="local.optimizer", code="missing")
 
 
 def fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:

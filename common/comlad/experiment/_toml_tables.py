@@ -12,7 +12,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from comlad.aggregation import AGGREGATORS, Aggregation
 from comlad.attacks import ATTACKS, Attack
-from comlad.audit import Audit
+from comlad.audit import Audit, with_audit_defaults
 from comlad.coding import CODINGS
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 from comlad.config import (
@@ -32,7 +32,7 @@ from comlad.engine import AttackTarget, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._presets import PRESETS, Given, fill_in
+from comlad.experiment._presets import PRESETS, Given, check_optimizer, fill_in
 from comlad.method import Downlink, Local, Sampling
 from comlad.privacy import Privacy
 from comlad.problems import PROBLEMS, Pretrained
@@ -278,19 +278,12 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
         preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
         devices, local = (_read_settings(tables, name) for name in ("devices", "local"))
         given = Given(tables, devices, local, _read_component(tables, "problem"))
-        if local.optimizer is None and preset.needs_optimizer:
-            example = '{ kind = "adamw", learning_rate = 2e-4 }'
-            message = f"{source} requires a local optimizer; set local.optimizer = {example}"
-            raise ConfigError(message, key="local.optimizer", code="missing")
+        check_optimizer(preset, source, local)
         with error_context("[preset]"):
             tables, filled_in[source] = fill_in(tables, preset.defaults(given))
     if "audit" in tables:
-        # `prepare` chooses these two, because they depend on the estimator.
-        keys = [f"audit.{key}" for key in ("per_round", "alert") if key not in tables["audit"]]
-        if getattr(_read_component(tables, "problem"), "device", None) == "auto":
-            tables = {**tables, "problem": {**tables["problem"], "device": "cpu"}}
-            keys.append("problem.device")
-        filled_in["[audit]"] = keys
+        problem = _read_component(tables, "problem")
+        tables, filled_in["[audit]"] = with_audit_defaults(tables, problem)
     return tables, filled_in
 
 

@@ -45,6 +45,11 @@ class Local:
             is_plain, hint = self.optimizer is None, "set the optimizer's learning_rate instead"
             require(is_plain, "learning_rate", rate, "must not be set", hint, code="conflict")
 
+    def load(self) -> None:
+        """Import the optimizer's library now, so that the first round does not wait for it."""
+        if self.optimizer is not None:
+            self.optimizer.load()
+
 
 class LocalTraining(Objective):
     """Runs local steps. As an objective, its "gradient" of a subset is the update after K steps.

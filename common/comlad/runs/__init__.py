@@ -4,6 +4,7 @@
 """
 
 from comlad.runs._bytes import (
+    BYTE_UNITS,
     ByteCount,
     Bytes,
     DeviceBytes,
@@ -13,10 +14,11 @@ from comlad.runs._bytes import (
     Traffic,
     alike_streams,
     overhead,
+    readable_bytes,
 )
-from comlad.runs._device_table import BYTE_UNITS, device_table
+from comlad.runs._device_table import device_table
 from comlad.runs._evaluation import Evaluation
-from comlad.runs._findings import AuditRecord, Finding
+from comlad.runs._findings import AuditRecord, Finding, describe_audits
 from comlad.runs._metrics import (
     Estimates,
     Metrics,
@@ -64,6 +66,7 @@ __all__ = [
     "Traffic",
     "alike_streams",
     "check_steps",
+    "describe_audits",
     "device_table",
     "finite",
     "made_no_step",
@@ -75,5 +78,6 @@ __all__ = [
     "printable",
     "read_participation",
     "read_summary",
+    "readable_bytes",
     "reading",
 ]

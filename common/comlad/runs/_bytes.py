@@ -48,6 +48,8 @@ class MessagePart(NamedTuple):
     bytes: int
 
 
+BYTE_UNITS = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+
 # By direction ("up", "down") and layer ("payload", …): a total, or a number for each device.
 Bytes = Mapping[str, Mapping[str, int]]
 DeviceBytes = Mapping[str, Mapping[str, list[int]]]
@@ -277,3 +279,11 @@ def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[s
         "up": {_NAMES[layer]: up[layer] for layer in layers},
         "down": {_NAMES[layer]: down[layer] for layer in layers},
     }
+
+
+def readable_bytes(count: float) -> str:
+    """Format a byte count with a decimal unit and three digits, such as "1.32 MB"."""
+    for unit, size in BYTE_UNITS.items():
+        if count < 999.5 * size or unit == "TB":
+            break
+    return f"{count:.0f} B" if unit == "B" else f"{count / size:#.3g} {unit}".replace(". ", " ")

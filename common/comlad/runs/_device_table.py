@@ -3,11 +3,9 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal
 
-from comlad.runs._bytes import Bytes
+from comlad.runs._bytes import BYTE_UNITS, Bytes
 from comlad.runs._status import DeviceStatus, RunStatus
 from comlad.runs._totals import REPLY_KINDS
-
-BYTE_UNITS = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
 # Column groups. "bytes" shows the outermost layer of each direction; "layers" shows all layers.
 Group = Literal["state", "replies", "bytes", "layers", "claimed", "measured", "reason"]

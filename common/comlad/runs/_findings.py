@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from comlad.runs._bytes import readable_bytes
+
 
 class Finding(NamedTuple):
     """A failed audit.
@@ -66,8 +68,10 @@ class AuditRecord:
         return line
 
     @classmethod
-    def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord":
-        """Read the record from a line in the rounds.jsonl of an audited run."""
+    def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord | None":
+        """Read the record from a line in rounds.jsonl; None if the run has no audits."""
+        if "audited" not in line:
+            return None
         return cls(
             tuple(line["audited"]),
             tuple([Finding(**finding) for finding in line.get("caught", ())]),
@@ -75,3 +79,15 @@ class AuditRecord:
             line["sha256"]["model"],
             tuple(line["sha256"]["replies"]),
         )
+
+
+def describe_audits(summary: Mapping[str, Any]) -> list[str]:
+    """One line with the audit totals of a run's summary, followed by one line per finding."""
+    audit = summary["audit"]
+    text = f"{audit['replies']:,} updates recomputed"
+    if audit["state_bytes"]:
+        text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
+    if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
+        text += f"; {added} extra rounds after a failed audit near the end"
+    findings = [Finding(**each).sentence for each in audit["caught"]]
+    return [text if findings else f"{text}; all were correct", *findings]

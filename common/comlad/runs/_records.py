@@ -193,7 +193,7 @@ class RoundRecord:
                 held_out={int(i): count for i, count in claimed.get("held_out", {}).items()},
                 participants=tuple(line["participants"]) if "participants" in line else None,
                 excluded=frozenset(line.get("excluded", ())),
-                audit=AuditRecord.from_json(line) if "audited" in line else None,
+                audit=AuditRecord.from_json(line),
             ),
             bytes=line.get("bytes", {}),
             device_bytes=line.get("devices", {}),

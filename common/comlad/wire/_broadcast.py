@@ -60,10 +60,10 @@ class Broadcast:
         self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
     ) -> None:
         self.plan_id, sent = plan.plan_id, plan.sent
-        self.model_id = plan.plan_id if sent is None else sent.id
-        self.has_updates = sent is not None
+        self.model_id, self.has_updates = plan.plan_id, sent is not None
         self._bases: list[int | None] = []  # the earlier models that updates can start from
         if sent is not None:
+            self.model_id = sent.id
             self._bases = [*(update.base for update in sent.updates), sent.id]
         self._plan = plan
         self._full = _encode_shared(plan, downlink)

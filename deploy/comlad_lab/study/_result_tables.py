@@ -7,6 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from comlad.config import is_reference, loaded_function
+from comlad.runs import readable_bytes
 from comlad_lab.figures import LAYERS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import ClaimResult
@@ -16,7 +17,6 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
-from comlad_lab.text import readable_bytes
 
 _OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
 

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from comlad.config import EXPIRY_WARNING_S
-from comlad.runs import RunState, RunStatus, device_table
-from comlad_lab.text import describe_layers, readable_bytes
+from comlad.runs import RunState, RunStatus, device_table, readable_bytes
+from comlad_lab.text import describe_layers
 
 if TYPE_CHECKING:  # rich is optional
     from rich.console import RenderableType
