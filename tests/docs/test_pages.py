@@ -18,7 +18,7 @@ def test_has_only_options_that_exist(page: str) -> None:
     text = (pages.ROOT / page).read_text("utf-8")
     blocks = re.findall(r"^ *```(?:ba)?sh\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL)
     prose = re.sub(r"^ *```.*?^ *```", "", text, flags=re.MULTILINE | re.DOTALL)
-    inline = re.findall(r"`([^`\n]*comlad[^`\n]* [^`\n]*)`", prose)
+    inline = [span for span in re.findall(r"`([^`]+)`", prose) if re.search("comlad.* ", span)]
 
     for command in (words for script in [*blocks, *inline] for words in commands_in(script)):
         assert not unknown_options(command), command

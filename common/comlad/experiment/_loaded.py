@@ -36,4 +36,5 @@ class Loaded:
     @property
     def sizes(self) -> list[int]:
         """The sample count of each subset; empty if there are no samples on this machine."""
-        return list(map(int, self.all_data.train and getattr(self.objective, "sizes", ())))
+        sizes = getattr(self.objective, "sizes", ())
+        return [int(size) for size in sizes] if self.all_data.train else []

@@ -138,20 +138,15 @@ class RoundRecord:
             line["participants"] = list(self.participation.participants)
         line["missing"] = sorted(self.participation.missing)
         line["rejected"] = {str(device): rejected[device] for device in sorted(rejected)}
-        if self.participation.excluded:
-            line["excluded"] = sorted(self.participation.excluded)
         if self.participation.audit is not None:
             line |= self.participation.audit.to_json()
-        if self.stray:
-            line["stray"] = [list(message) for message in self.stray]
-        if self.participation.recovered:
-            line["recovered"] = sorted(self.participation.recovered)
-        if self.unlike:
-            line["unlike"] = {str(device): self.unlike[device] for device in sorted(self.unlike)}
-        if claimed := self._claims_to_json():
-            line["claimed"] = claimed
         line["bytes"], line["devices"] = self.bytes, self.device_bytes
         optional = {
+            "excluded": sorted(self.participation.excluded),
+            "stray": [list(message) for message in self.stray],
+            "recovered": sorted(self.participation.recovered),
+            "unlike": {str(device): self.unlike[device] for device in sorted(self.unlike)},
+            "claimed": self._claims_to_json(),
             "streams": self.stream_bytes,
             "framing": self.framing,
             "replies": self.replies,

@@ -26,7 +26,8 @@ class DeviceData(Feature):
         return cls() if is_on_devices(experiment.problem) else None
 
     def check(self, run: Loaded) -> None:
-        if type(problem := run.experiment.problem).load is not SampleData.load:
+        problem = run.experiment.problem
+        if getattr(type(problem), "load", None) is not SampleData.load:
             message = (
                 f'[problem] {type(problem).__name__} overrides load, which data = "devices" never '
                 "calls; override preprocessed instead"
