@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,8 +29,18 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slow tests first, so that the workers end at about the same time."""
+    """Mark four of five cases of each `sampled` test as long, and run the slow tests first."""
+    cases = defaultdict[str, list[pytest.Item]](list)
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
+            cases[item.nodeid.partition("[")[0]].append(item)
+    for test in cases.values():
+        for number, item in enumerate(test):
+            if number % 5:
+                item.add_marker(pytest.mark.long)
+    # The workers then end at about the same time.
     items.sort(key=lambda item: item.get_closest_marker("integration") is None)
 
 

@@ -202,6 +202,7 @@ def test_starts_byzantine_devices_with_the_attack(
         assert "--attack" not in words
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("summary", "status"),
     [

@@ -129,6 +129,7 @@ def test_reads_the_servers_status_while_sending_a_reply() -> None:
             asyncio.run(take_part(train, fetch))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("pause_s", "expected"), [(-1.0, [2]), (1000.0, [0, 1, 2])], ids=["long pause", "no pause"]
 )

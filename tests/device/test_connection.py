@@ -19,6 +19,7 @@ from comlad_device.connection import Connector, NoServerError, ServerRefusedErro
 from comlad_lab.view.watch import WatchError, watch
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("of_server", "of_client", "reason"),
     [

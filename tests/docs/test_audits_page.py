@@ -15,6 +15,7 @@ from comlad_lab.cli import main
 PAGE = (Path(__file__).parents[2] / "docs" / "audits.md").read_text("utf-8")
 
 
+@pytest.mark.long
 def test_the_run_catches_three_devices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -29,6 +30,7 @@ def test_the_run_catches_three_devices(
     assert printed.count("confirmed: ") == 3
 
 
+@pytest.mark.long
 def test_the_adaptive_attack_ruins_the_model_although_all_attackers_are_caught(
     tmp_path: Path,
 ) -> None:

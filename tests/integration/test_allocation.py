@@ -40,6 +40,7 @@ def samples_seen(tables: dict[str, Any], directory: Path) -> set[int]:
 LEAST_SQUARES = {"kind": "least-squares", "samples": 14, "dimension": 30}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changes", "subsets"),
     [

@@ -57,6 +57,7 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
     return [(each["device"], each["kind"]) for each in summary["audit"]["caught"] if each["out"]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("changes", [{}, DM21, {"rounds": 1}, FIXED])
 def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> None:
     prepared = prepare(read_experiment(ATTACKED | changes))
@@ -176,6 +177,7 @@ def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path)
     assert any("confirmed" in line and CAUGHT.search(line) for line in verify(server.out, rounds=1))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", ["revoked", "server dies", "not revoked", "read-only"])
 def test_revokes_the_key_for_later_runs(
     tmp_path: Path, case: str, caplog: pytest.LogCaptureFixture

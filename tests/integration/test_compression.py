@@ -23,6 +23,7 @@ RUNS: dict[str, tuple[Any, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("compressor", "downlink"), RUNS.values(), ids=RUNS)
 def test_gives_the_same_model_and_bytes(
     tmp_path: Path, compressor: Any, downlink: dict[str, Any]

@@ -77,6 +77,7 @@ def local(files: Path, **changes: Any) -> Prepared:
 BYZANTINE = {"count": 4, "byzantine": 1, "deadline_s": PATIENCE_S}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -116,6 +117,7 @@ def found_in(record: bytearray, samples: NDArray[Any]) -> list[str]:
     return [form for form, values in forms.items() if any(value in record for value in values)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", ["own", pytest.param("of the server", marks=pytest.mark.long)])
 def test_no_sample_crosses_the_network(files: Path, data: str) -> None:
     own = np.loadtxt(files / "own-0.csv", delimiter=",", skiprows=1, usecols=range(1, FEATURES + 1))
@@ -139,6 +141,7 @@ def test_no_sample_crosses_the_network(files: Path, data: str) -> None:
     assert found_in(record, scaled) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "message"),
     [

@@ -113,6 +113,7 @@ class TestFinishedRun:
 
         assert contents(out) == before
 
+    @pytest.mark.long
     def test_is_kept_if_it_is_the_initial_model(self, file: Path, out: Path, engine: Any) -> None:
         before = contents(out)
 
@@ -162,6 +163,7 @@ class TestDamagedRun:
                 main(["run", str(self.file), "--out=out", f"--engine={self.program}", *flags])
         assert contents(self.out).items() >= before.items()
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("log", [None, b""])
     def test_survives_without_its_rounds(self, log: bytes | None) -> None:
         damage(self.out / "rounds.jsonl", log)
@@ -172,6 +174,7 @@ class TestDamagedRun:
         self.assert_refused("rounds=8", resume=True)
         self.assert_refused("seed=7", resume=True)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("summary", [None, b'{"rou'])
     def test_survives_without_its_summary(self, summary: bytes | None) -> None:
         damage(self.out / "summary.json", summary)
@@ -183,6 +186,7 @@ class TestDamagedRun:
         shutil.rmtree(self.out / "checkpoints")
         self.assert_refused(resume=True)
 
+    @pytest.mark.sampled
     def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(checkpoint_files, "_FORMAT", checkpoint_files._FORMAT + 1)
 
@@ -193,6 +197,7 @@ class TestDamagedRun:
 
         self.assert_refused("rounds=8", resume=True, resume_from=nested / self.last.name)
 
+    @pytest.mark.sampled
     def test_keeps_an_initial_model_in_its_checkpoints(self) -> None:
         np.save(start := self.last.with_suffix(".npy"), np.load(self.out / "model.npy"))
 

@@ -102,6 +102,7 @@ def test_every_attack_is_tested() -> None:
     assert ATTACKS.keys() == KINDS.keys()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind", [pytest.param(k, marks=() if k in QUICK else pytest.mark.long) for k in ATTACKS]
 )

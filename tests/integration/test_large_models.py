@@ -25,6 +25,7 @@ EXPERIMENT: dict[str, Any] = {
 }
 
 
+@pytest.mark.long
 def test_both_engines_give_the_same_model_and_bytes(tmp_path: Path) -> None:
     # Groups of two devices and of one.
     summary = compare_engines(prepare(read_experiment(EXPERIMENT)), tmp_path, per_process=2)

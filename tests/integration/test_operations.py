@@ -85,6 +85,7 @@ def reflected(channel: grpc.Channel) -> tuple[set[str], list[bytes]]:
     return names, [file for some in files for file in some]
 
 
+@pytest.mark.long
 def test_health_checks_answer_until_the_run_is_over(observed: Observed) -> None:
     up, down = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 

@@ -35,6 +35,7 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
     return run_simulated(prepare(read_experiment(tables)), directory / "whole")["model_sha256"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("preset", "attack"),
     [("robust-low-bandwidth", "alie"), ("sparseloco", "lone"), ("diloco", "sign-flip")],

@@ -49,6 +49,7 @@ def read_events(url: str) -> list[dict[str, Any]]:
     return [json.loads(line.removeprefix(b"data: ")) for line in lines]
 
 
+@pytest.mark.long
 def test_shows_the_end_of_a_run_and_stays_as_a_file(tmp_path: Path) -> None:
     with shown(SMALL, tmp_path) as (server, url):
         with urlopen(f"{url}health") as response:

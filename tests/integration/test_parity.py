@@ -180,6 +180,7 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("tables", CASES.values(), ids=CASES)
 def test_loopback_gives_the_results_of_the_simulation(
     tables: dict[str, Any], tmp_path: Path
@@ -191,6 +192,7 @@ def test_loopback_gives_the_results_of_the_simulation(
     assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("sampling", [{}, {"batch_size": 2}], ids=["full batches", "minibatches"])
 @pytest.mark.parametrize(
     "coding", [{"kind": "draco-cyclic", "load": 5}, {"kind": "draco-repetition", "load": 6}]
@@ -264,6 +266,7 @@ def test_the_experiment_file_of_a_run_repeats_it(tmp_path: Path) -> None:
     assert_same_run(tmp_path / "first", tmp_path / "second")
 
 
+@pytest.mark.long
 def test_an_attack_program_needs_only_the_proto_files(tmp_path: Path) -> None:
     stranger = Path(__file__).parent.parent / "stranger.py"
     tables = {

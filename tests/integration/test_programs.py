@@ -247,6 +247,7 @@ SHIFTED = SMALL | {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_ends_a_run_whose_attack_raises(engine: str, tmp_path: Path) -> None:
     environment = install_attack(tmp_path / "site", "None")
@@ -275,6 +276,7 @@ class Mean:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_ends_a_run_whose_aggregator_raises(engine: str, tmp_path: Path) -> None:
     (tmp_path / "my_rules.py").write_text(RULE)

@@ -31,6 +31,7 @@ def tables(rounds: int, count: int = 4, **devices: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.long
 def test_a_round_is_repeated_until_enough_devices_reply(tmp_path: Path) -> None:
     experiment = tables(ENDLESS, quorum=4)
 
@@ -236,6 +237,7 @@ def test_a_suspended_device_process_takes_part_again(tmp_path: Path) -> None:
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))
 
 
+@pytest.mark.long
 def test_devices_that_take_part_are_drawn_among_those_connected(tmp_path: Path) -> None:
     """Devices join late and leave, while others train."""
     experiment = tables(ENDLESS, count=8, quorum=2, per_round=3) | {
@@ -276,6 +278,7 @@ def test_no_round_opens_with_fewer_devices_than_the_aggregator_needs(tmp_path: P
     assert all(record["participants"] == [0, 1, 5] for record in read_rounds(server.out))
 
 
+@pytest.mark.long
 def test_a_device_that_was_away_for_many_rounds_needs_one_message(tmp_path: Path) -> None:
     """This holds even if the others are sent only the coordinates that have changed."""
     experiment: dict[str, Any] = tables(ENDLESS, count=3, per_round=2, deadline_s=PATIENCE_S) | {
@@ -305,6 +308,7 @@ def test_a_device_that_was_away_for_many_rounds_needs_one_message(tmp_path: Path
     assert summary["model_sha256"] == replay(experiment, server.out, summary["rounds"])
 
 
+@pytest.mark.long
 def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
     """Also not the list of checkpoints, which is new after nearly each round here."""
     experiment = tables(150, count=20, per_round=1, deadline_s=PATIENCE_S)

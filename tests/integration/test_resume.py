@@ -107,6 +107,7 @@ def run_with_restarts(
     return summary
 
 
+@pytest.mark.long
 def test_devices_continue_with_a_server_that_was_killed_and_one_that_was_stopped(
     tmp_path: Path,
 ) -> None:
@@ -123,6 +124,7 @@ def test_devices_continue_with_a_server_that_was_killed_and_one_that_was_stopped
     assert after_stop["again"] == 0  # a server that is stopped writes a last checkpoint
 
 
+@pytest.mark.long
 def test_devices_return_to_a_checkpoint_many_rounds_ago(tmp_path: Path) -> None:
     """Also the attacker, with the momenta that it simulates. The server has no copy of them."""
     tables = BASE | {
@@ -205,6 +207,7 @@ def test_a_neural_network_survives_a_killed_server(tmp_path: Path) -> None:
     assert "lost_states" not in summary
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("engine", "number", "reason"),
     [

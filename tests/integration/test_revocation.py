@@ -27,6 +27,7 @@ def rounds_with(server: LoopbackServer, excluded: list[int]) -> int:
     return sum(sorted(each.rejected) == excluded and not each.missing for each in participation)
 
 
+@pytest.mark.long
 def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     make_keys(keys, 3)

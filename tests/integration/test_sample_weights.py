@@ -57,6 +57,7 @@ def replayed(experiment: Prepared, out: Path, rounds: int) -> str:
     return model
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [

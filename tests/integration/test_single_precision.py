@@ -60,6 +60,7 @@ def prepared(**tables: Any) -> Prepared:
     return prepare(read_experiment(small | tables))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "tables",
     [
@@ -95,6 +96,7 @@ def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
     assert summary["bytes"]["down"]["payload"] == 6 * (650 * 4 + 6)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", sorted(set(ATTACKS.builtin) - {"crash", "dishonest-majority"}))
 def test_attacks_send_float32(kind: str) -> None:
     experiment = prepared(attack={"kind": kind}, sampling={})

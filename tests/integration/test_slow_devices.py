@@ -52,6 +52,7 @@ def test_one_broadcast_waits_for_a_device_that_stops_reading(tmp_path: Path) -> 
     assert deadlines < len(closed) / 2  # most rounds do not wait for it
 
 
+@pytest.mark.long
 def test_a_device_may_reply_to_all_rounds_that_it_missed(tmp_path: Path) -> None:
     with (
         loopback_server(SLOW, tmp_path) as server,

@@ -37,6 +37,7 @@ def on_server(problem: dict[str, Any] = PROBLEM, **changes: Any) -> Prepared:
     return replace(prepare(read_experiment(tables, Path.cwd())), device_source="{device}.csv")
 
 
+@pytest.mark.long
 def test_a_column_that_is_constant_at_the_server_is_learnt(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -49,6 +50,7 @@ def test_a_column_that_is_constant_at_the_server_is_learnt(
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "problem",
     [
@@ -91,6 +93,7 @@ def test_a_column_counts_however_it_is_spread(
     assert ("smoker: not scaled" in caplog.text) == is_warned
 
 
+@pytest.mark.long
 def test_a_resumed_run_keeps_its_scales_with_other_samples(tmp_path: Path) -> None:
     first = run_on_loopback(on_server(rounds=2), tmp_path / "out")
     for device in range(4):

@@ -261,6 +261,7 @@ class TestRegression:
 
         assert summary["metrics"]["r2"] > 0.85
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(
         ("kind", "every"), [("identity", 1), *((kind, 100) for kind in COMPRESSORS.builtin)]
     )

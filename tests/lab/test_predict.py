@@ -56,6 +56,7 @@ def test_covers_every_kind_with_samples() -> None:
     assert kinds - {"vision", "language-model"} == {problem["kind"] for problem in (*LINEAR, MLP)}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("on_devices", [False, True])
 @pytest.mark.parametrize(
     "problem",

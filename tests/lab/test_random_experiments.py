@@ -37,6 +37,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "number", [*range(10), *(pytest.param(i, marks=pytest.mark.long) for i in range(10, 250))]
 )
@@ -57,6 +58,7 @@ def test_holds_with_pytorch(number: int, home: Path, caplog: pytest.LogCaptureFi
     check(number, home, caplog, has_torch=True)
 
 
+@pytest.mark.long
 def test_runs_most_of_the_drawn_experiments(home: Path) -> None:
     """A renamed key must not turn the property test into a test of refusals."""
     finished = [first_that_runs(number, home, rounds=1) for number in range(30)]

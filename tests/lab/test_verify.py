@@ -28,6 +28,7 @@ def flip(file: Path, bit: int) -> None:
     file.write_bytes(data)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("keeps", ["true", "false"])
 @pytest.mark.parametrize("kind", ["ef21", "byz-vr-marina", "byz-vr-dm21"])
 def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> None:

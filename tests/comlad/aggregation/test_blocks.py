@@ -30,6 +30,7 @@ def test_computes_every_column_once(dimension: int) -> None:
 
 @pytest.mark.parametrize("table", MAIN_RULES, ids=str)
 class TestLargeVectors:
+    @pytest.mark.sampled
     def test_do_not_depend_on_the_number_of_cores(
         self, table: dict[str, Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -43,6 +44,7 @@ class TestLargeVectors:
 
         assert len(results) == 1
 
+    @pytest.mark.sampled
     def test_are_not_copied_to_float64(self, table: dict[str, Any]) -> None:
         vectors = fresh_rng().standard_normal((40, 200_000), dtype=np.float32)
         rule = Aggregation.from_table(table)

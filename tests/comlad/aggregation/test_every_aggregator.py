@@ -191,6 +191,7 @@ class TestEveryPreAggregator:
         assert mixed.dtype == np.float32
         assert_allclose(mixed, preaggregator(vectors, context(2)), rtol=0, atol=1e-5)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("n", [12, 30])
     @pytest.mark.parametrize("rule", COORDINATE_WISE)
     def test_gives_the_same_to_an_aggregator_by_blocks(

@@ -89,6 +89,7 @@ class TestBreakdown:
 class TestKappa:
     """(f, κ)-robustness (Allouah et al., AISTATS 2023, Definition 2) wherever κ is proven."""
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(
         ("rule", "n", "f"), robust_rules([()], (5, 1), (8, 3), (9, 4), (11, 2))
     )
@@ -99,6 +100,7 @@ class TestKappa:
         for vectors in adversarial(n, f):
             assert_robust(apply(rule, vectors, f), vectors[np.array(choices)], kappa)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(
         ("chain", "n", "f"), robust_rules([(table,) for table in PREAGGREGATIONS], (8, 1), (9, 3))
     )

@@ -61,6 +61,7 @@ def test_has_a_sample_of_every_sparse_aggregator() -> None:
 
 @pytest.mark.parametrize("table", RULES, ids=name_of)
 class TestEverySparseAggregator:
+    @pytest.mark.sampled
     @repeatable
     @given(vectors=MATRICES)
     def test_agrees_with_the_dense_aggregator(self, table: dict[str, Any], vectors: Any) -> None:
@@ -73,6 +74,7 @@ class TestEverySparseAggregator:
         scale = np.abs(vectors).max(axis=0)
         assert (np.abs(sparse - dense) <= 1e-12 * scale).all()
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("n", [301])
     @pytest.mark.parametrize("density", [0.01, 0.3, 1.0])
     @pytest.mark.parametrize("dtype", [np.float32, np.float64])

@@ -89,6 +89,7 @@ class TestBoth:
         assert gone == pytest.approx(way * (gone @ way) / (way @ way), abs=1e-12)
         assert gone @ way > 0
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("seed", range(10))
     @pytest.mark.parametrize("start", [10.0, 0.7])
     def test_the_search_agrees_with_the_papers(

@@ -41,6 +41,7 @@ def findings(simulation: Simulation) -> list[Finding]:
 
 @pytest.mark.parametrize("kind", ESTIMATORS.builtin)
 class TestEveryEstimator:
+    @pytest.mark.sampled
     def test_catches_the_same_devices_if_it_is_resumed_or_repeated(self, kind: str) -> None:
         prepared = audited("audit.per_round=1", **with_estimator(kind))
         whole = Simulation(prepared)

@@ -53,6 +53,7 @@ def with_vector(case: Case, vector: Any) -> Case:
     return replace(case, sent=SentReply(vector.tobytes(), b""))
 
 
+@pytest.mark.long
 @on_x86
 @pytest.mark.timeout(600)  # the long one takes two minutes of two idle cores
 @pytest.mark.parametrize(
@@ -144,6 +145,7 @@ def test_binds_a_device_to_its_states() -> None:
     assert "commitment" in verify(replace(case, before=false), 0).reason
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind",
     [

@@ -138,6 +138,7 @@ class TestTheory:
 
     DRAWS = 3000
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(
         ("n", "honest", "d"), [(20, 12, 5), (10, 7, 3), (10, 7, 1), (10, 7, 9), (12, 1, 4)]
     )

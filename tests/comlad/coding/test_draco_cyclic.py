@@ -108,6 +108,7 @@ class TestSmallCodes:
 
 @pytest.mark.parametrize("code", CODES, ids=lambda code: code.values)
 class TestTwentyByzantineDevicesOfAHundred:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("adjacent", [False, True], ids=["random", "adjacent"])
     @pytest.mark.parametrize("attack", sorted({*ATTACKS} - NEAR_ROUNDING))
     def test_do_not_change_the_mean(self, code: DracoCyclic, attack: str, adjacent: bool) -> None:
@@ -138,6 +139,7 @@ class TestTwentyByzantineDevicesOfAHundred:
         if decoded.mean is not None:
             assert relative_error(decoded.mean, trial.mean) < 1e-11
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("seed", range(4))
     def test_never_cause_a_wrong_mean(self, code: DracoCyclic, seed: int) -> None:
         # draco_trials.py runs more trials, with the framing attack too.

@@ -55,6 +55,7 @@ def sent(compressor: Compressor, vector: Vector) -> NDArray[np.float64]:
     return np.array([dense(compressor.compress(vector, source), len(vector)) for _ in range(DRAWS)])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("vector", VECTORS.values(), ids=VECTORS)
 @pytest.mark.parametrize("tables", UNBIASED, ids=ids)
 def test_is_unbiased_with_an_error_of_at_most_delta(
@@ -88,6 +89,7 @@ ATTAINED: dict[str, tuple[dict[str, Any], Vector]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("table", "vector"), ATTAINED.values(), ids=ATTAINED)
 def test_attains_its_delta(table: dict[str, Any], vector: Vector) -> None:
     compressor = compressor_of([table])
@@ -137,6 +139,7 @@ FORMULAS: dict[str, tuple[dict[str, Any], Any]] = {
 
 @pytest.mark.parametrize(("table", "formula"), FORMULAS.values(), ids=FORMULAS)
 class TestErrorFormula:
+    @pytest.mark.sampled
     def test_agrees_with_the_measured_error(self, table: dict[str, Any], formula: Any) -> None:
         vector = VECTORS["normal"]
 
@@ -144,6 +147,7 @@ class TestErrorFormula:
 
         assert abs(errors.mean() - formula(vector)) <= 4.5 * errors.std() / sqrt(DRAWS)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("dimension", [1, 2, 3, 4, 9, 40])
     def test_is_at_most_delta_for_every_vector(
         self, table: dict[str, Any], formula: Any, dimension: int

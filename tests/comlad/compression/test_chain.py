@@ -104,6 +104,7 @@ class TestTheory:
         assert chain.delta(12) == pytest.approx(5)
         assert abs(np.mean(errors) - expected) <= 4.5 * np.std(errors) / np.sqrt(4000)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(
         ("second", "alpha"),
         [

@@ -107,6 +107,7 @@ SMALL = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("to_half", "least"), SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("above", [0, 1, 3, 100])
 def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) -> None:

@@ -69,6 +69,7 @@ def chi_squared(counts: dict[tuple[int, int], int]) -> float:
 class TestTheory:
     """LAD, Definition 2, with equality: E‖C(g) − g‖² = (Q/Q̂ − 1) ‖g‖² for every g."""
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])
     def test_mean_error_is_the_papers(self, keep: int) -> None:
         compressor, source = RandomSparsification(keep, dtype="float64"), draws()

@@ -51,6 +51,7 @@ def test_suggests_only_keys_that_exist() -> None:
     assert {key for row in ALIASES["key"] for key in row["new"]} <= set(all_keys())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("family", REGISTRIES)
 def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
     registry = REGISTRIES[family]

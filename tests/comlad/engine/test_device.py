@@ -175,6 +175,7 @@ def test_an_external_attacker_cannot_run_in_process() -> None:
         prepared.device_group()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
 def test_do_not_depend_on_the_process_under_any_attack(table: dict[str, Any]) -> None:
     prepared = small(attack=table, devices={"count": 9, "byzantine": 4, "redraw": True})

@@ -56,6 +56,7 @@ CASES = [(*method, 1) for method in METHODS]
 CASES += [(*method, 3) for method in METHODS if method[0] in ({"kind": "diana"}, VR)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("estimator", "compressor", "letters", "batch"),
     CASES,

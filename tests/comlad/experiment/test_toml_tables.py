@@ -172,6 +172,7 @@ experiments = st.builds(
 )
 
 
+@pytest.mark.long
 @settings(repeatable, max_examples=50)
 @given(experiments)
 def test_reads_back_the_toml_that_it_writes(experiment: Experiment) -> None:

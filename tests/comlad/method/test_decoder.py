@@ -114,6 +114,7 @@ class TestDecodableCodes:
         assert outcome.skipped is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("steps", [1, 3])
 @pytest.mark.parametrize("attack", ["sign-flip", "ipm"])
 @pytest.mark.parametrize(("kind", "load"), [("draco-cyclic", 5), ("draco-repetition", 9)])

@@ -63,6 +63,7 @@ def finish(simulation: Simulation) -> dict[str, Any]:
 
 @pytest.mark.parametrize("coordinates", PRESETS)
 class TestEveryPreset:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
     def test_sends_the_messages_of_a_plain_loop(self, coordinates: str, factor: int) -> None:
         settings = f"attack.factor={factor}", "sampling.batch_size=99", "local.optimizer.warmup=8"
@@ -142,6 +143,7 @@ def test_a_rate_of_one_averages_the_models() -> None:
 
 @pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 class TestAttacks:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("kind", ATTACKS.builtin)
     def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:
         prepared = attacked(coordinates, kind, "local.steps=1", rounds=2)
@@ -200,6 +202,7 @@ def optimizer_steps(
     return x - y, (first, second, steps + 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "optimizer", [SGD, pytest.param(ADAMW, marks=pytest.mark.torch)], ids=["sgd", "adamw"]
 )

@@ -82,6 +82,7 @@ class Doubled(Plain):
         return 2 * decoded, {"last": decoded.copy()}
 
 
+@pytest.mark.long
 def test_runs_the_server_half_of_a_subclass_of_plain() -> None:
     prepared, payloads = sparse_run("mean", 5), sparse_payloads(5)
     doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))

@@ -121,6 +121,7 @@ assert dict.copy(matplotlib.rcParams) == style
     check(script, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="requires glibc")
 def test_freed_memory_is_returned_after_a_run(tmp_path: Path) -> None:
     script = """

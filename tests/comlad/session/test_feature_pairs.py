@@ -22,6 +22,7 @@ def check(features: tuple[str, ...]) -> None:
         assert result[1:] == pytest.approx(recorded[1:], rel=0.02), name
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("feature", FEATURES)
 def test_gives_the_recorded_result_alone(feature: str) -> None:
     check((feature,))

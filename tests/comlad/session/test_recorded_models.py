@@ -23,6 +23,7 @@ def arithmetic() -> str:
     return hashlib.sha256(b"".join(result.tobytes() for result in results)).hexdigest()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", RECORDED)
 def test_gives_the_recorded_model(name: str) -> None:
     tables: dict[str, Any] = dict(RECORDED[name])

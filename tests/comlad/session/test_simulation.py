@@ -128,6 +128,7 @@ def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
     return table
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "seed", [*range(12), *(pytest.param(i, marks=pytest.mark.long) for i in range(12, 40))]
 )

@@ -95,6 +95,7 @@ CHANGES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
 def test_continues_as_if_it_had_never_stopped(changes: dict[str, Any]) -> None:
     prepared = eleven(changes)

@@ -169,6 +169,7 @@ def id_of(case: Any) -> str:
     return name_of(case) if isinstance(case, dict) else ""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("per_round", [DEVICES, 3])
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_states_agree_after_every_round(
@@ -185,6 +186,7 @@ def test_states_agree_after_every_round(
     assert sum(process.fetches for process in cluster.processes) > 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("per_round", [DEVICES, 3])
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_an_in_process_run_repeats_a_recorded_one(
@@ -204,6 +206,7 @@ def test_an_in_process_run_repeats_a_recorded_one(
     assert simulation.session.state.last_accepted == cluster.state.last_accepted
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_an_in_process_run_continues_from_a_networked_checkpoint(
     estimator: dict[str, Any], compressor: str, name: str
@@ -274,6 +277,7 @@ def test_a_skipped_round_accepts_no_reply() -> None:
     assert cluster.state.last_accepted == before.last_accepted
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["plain", "momentum", "ef14", "byz-dm21", "diana", "rosdhb"])
 def test_an_in_process_run_repeats_a_recorded_one_with_a_local_optimizer(kind: str) -> None:
     optimizer = {"kind": "sgd", "learning_rate": 1e-4, "momentum": 0.5}

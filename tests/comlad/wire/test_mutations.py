@@ -40,6 +40,7 @@ def servers() -> dict[str, Server]:
     return {name: Server(prepared) for name, prepared in setups().items()}
 
 
+@pytest.mark.long
 def test_survives_mutated_messages() -> None:
     fuzz = Fuzz(1)
 
@@ -117,6 +118,7 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("good", "decode"), DECODERS.values(), ids=DECODERS)
 def test_rejects_damaged_messages_of_other_types(
     good: bytes, decode: Callable[[bytes], Any]

@@ -33,6 +33,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[Figure]:
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("losses", "labels"),
     [

@@ -169,6 +169,7 @@ def test_draws_a_table_as_points(tmp_path: Path) -> None:
     assert b"/Type3" not in pdf
 
 
+@pytest.mark.long
 def test_shows_bytes_by_layer_of_device_processes(tmp_path: Path) -> None:
     study = study_of(tmp_path, '[axis.rule]\n"mean" = {}\n"median" = {}\n', engine="processes")
     stopped = replace(result(loss=[9]), failure="no replies in the first round")

@@ -58,6 +58,7 @@ def test_bits_are_those_of_devices_that_take_part() -> None:
     assert all_devices.bits == one.bits
 
 
+@pytest.mark.long
 @pytest.mark.integration
 def test_both_engines_give_the_same_model() -> None:
     tables = {**TABLES, "devices": {"count": 3, "byzantine": 1}}

@@ -49,6 +49,7 @@ def random_results(study: Study) -> StudyResults:
     return StudyResults(study, runs)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STUDIES)
 def test_every_variant_is_an_experiment(name: str) -> None:
     study = read_study(STUDIES[name])
@@ -57,6 +58,7 @@ def test_every_variant_is_an_experiment(name: str) -> None:
         read_experiment(variant.tables, study.directory)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STUDIES)
 def test_tables_and_claims_find_their_labels(name: str) -> None:
     study = read_study(STUDIES[name])
