@@ -2,7 +2,6 @@
 
 import json
 import logging
-import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass
@@ -35,7 +34,7 @@ from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
 from comlad_lab.view.track import tracked
 from comlad_lab.view.trackers import Kind, check_installed
-from comlad_server.checkpoint_files import drop_sent_model
+from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
 from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
 from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, default_directory, finished_summary
@@ -47,7 +46,6 @@ Engine = Literal["processes", "inprocess"]
 
 _DASHBOARD_ADDRESS = "127.0.0.1:0"
 # Inside the checkpoint directory, so that a new run in the same directory removes them too.
-_DEVICE_STATES = Path("checkpoints", "devices")
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,10 +182,10 @@ def run_prepared(
         options += ["--resume"] * resume + ["--overwrite"] * overwrite
         options += [f"--resume-from={resume_from}"] if resume_from else []
         options += [f"--page={_DASHBOARD_ADDRESS}"] if dashboard else []
-        state = directory / _DEVICE_STATES if every else None
+        state = directory / DEVICE_STATES if every else None
 
         def observe(event: dict[str, Any]) -> None:
-            if event["event"] == "resumed" and not (directory / _DEVICE_STATES).exists():
+            if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
                 _warn_of_lost_states(prepared, event["round"])
             watch(event)
 
@@ -227,7 +225,7 @@ def run_prepared(
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
     """After a finished run, delete the device states and the downlink model if they are large."""
     if "stopped" not in summary and has_large_device_states(prepared):
-        shutil.rmtree(directory / _DEVICE_STATES, ignore_errors=True)
+        remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])
 
 

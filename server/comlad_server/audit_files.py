@@ -127,7 +127,7 @@ def remove_audits(directory: Path) -> None:
     """Remove the audit files of an earlier run, but leave unrelated files in audits/."""
     for file in (directory / AUDITS).glob("*/finding.json"):
         shutil.rmtree(file.parent)
-    for file in (directory / AUDITS).glob("replies/*.npz"):
+    for file in (directory / AUDITS).glob("replies/[0-9]*.npz"):
         file.unlink()
 
 

@@ -10,6 +10,7 @@ can then be a hard link to that file.
 
 import json
 import os
+import shutil
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
@@ -27,6 +28,7 @@ _FORMAT = 6
 _HEADER, _MODEL = "header", "model"
 _DIGEST_BYTES = 32
 _LARGE_BYTES = 2**24
+DEVICE_STATES = Path("checkpoints", "devices")  # the --state of devices that `comlad run` starts
 
 
 def checkpoint_path(directory: Path, rounds: int) -> Path:
@@ -83,6 +85,13 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
 def remove_checkpoint(path: Path) -> None:
     path.unlink(missing_ok=True)
     path.with_suffix(".npy").unlink(missing_ok=True)
+
+
+def remove_device_states(directory: Path) -> None:
+    for state in (directory / DEVICE_STATES).glob("[0-9a-f]" * 16):
+        shutil.rmtree(state, ignore_errors=True)
+    with suppress(OSError):  # it is missing, or contains unrelated files
+        (directory / DEVICE_STATES).rmdir()
 
 
 def drop_sent_model(directory: Path, rounds: int) -> None:

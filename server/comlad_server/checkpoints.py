@@ -192,8 +192,8 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
 def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
     """Remove drafts and the checkpoints of later rounds, which a resumed run writes again."""
     for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
-        match = re.fullmatch(r"round-(\d{10})\.np[yz]", path.name)
-        if path.suffix == ".draft" or (match and int(match[1]) > rounds):
+        match = re.fullmatch(r"round-(\d{10})\.(npy|npz|draft)", path.name)
+        if match and (match[2] == "draft" or int(match[1]) > rounds):
             path.unlink()
 
 
@@ -220,7 +220,8 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     most = experiment.rounds + added_rounds(experiment, len(snapshot.totals().findings))
     if snapshot.round > most:
         problem = (
-            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}"
+            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "
+            f"set rounds to at least {experiment.rounds + snapshot.round - most}"
         )
         raise ConfigError(problem, key="rounds", code="mismatch")
     checkpoint = Checkpoint(snapshot, header["rounds_bytes"], header["totals"], path)
@@ -238,7 +239,8 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
             old, new, key = old.get(changed), new.get(changed), f"[{name}] {changed}"
         hint = (
             "a resumed run may change only name, rounds, [evaluation], deadline_s, too_few, "
-            'repeats, samples, cap and (unless too_few = "skip") quorum'
+            'repeats, samples, cap and (unless too_few = "skip") quorum; '
+            "restore the old value, or choose a different --out"
         )
         if key == "rounds":  # checked last, because only [privacy] makes it a fixed setting
             hint = (

@@ -17,6 +17,7 @@ from comlad.experiment import (
 )
 from comlad.problems import Pretrained
 from comlad.runs import read_summary
+from comlad_server.checkpoint_files import list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
 
 # The directory that `from_pretrained` loads.
@@ -76,7 +77,7 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
         return
     elif resume:
         problem = "contains results, but no checkpoint from which this experiment can resume;"
-    elif "checkpoints" in contents and _finished_rounds(directory) is None:
+    elif list_checkpoints(directory / "checkpoints") and _finished_rounds(directory) is None:
         problem = "contains an unfinished run; pass --resume to continue it,"
     else:
         problem = f"already contains results ({', '.join(contents)});"
@@ -90,7 +91,8 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
 
 def check_initial_model(directory: Path, experiment: Experiment) -> None:
     """Raise ConfigError if the run would delete the model that it starts from."""
-    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED, "checkpoints")]
+    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED)]
+    deleted += [path.resolve() for path in directory.glob(f"checkpoints/round-{'[0-9]' * 10}.*")]
     sources = {model_file(start): "start_from"} if (start := experiment.start_from) else {}
     if isinstance(problem := experiment.problem, Pretrained):
         sources |= {path / "model.safetensors": "[problem] model" for path in problem.directories}
@@ -106,8 +108,7 @@ def _contents(directory: Path) -> list[str]:
     """List the files and subdirectories that a new run would replace."""
     rounds = directory / "rounds.jsonl"
     names = [name for name in (*FINAL_FILES, EXPORTED, rounds.name) if (directory / name).exists()]
-    # Before the first checkpoint, checkpoints/ can contain the state of local devices.
-    if any(directory.glob("checkpoints/*.npz" if names else "checkpoints/*")):
+    if list_checkpoints(directory / "checkpoints"):
         names.append("checkpoints")
     if rounds.is_file() and not rounds.stat().st_size:
         has_model = "model.npy" in names or "checkpoints" in names

@@ -6,9 +6,9 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib.metadata import version
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from platform import python_version
 from typing import Any
@@ -23,7 +23,7 @@ from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Objective
 from comlad.runs import RoundRecord
 from comlad_server.audit_files import encode_record, last_link, remove_audits
-from comlad_server.checkpoint_files import replacing, save_model
+from comlad_server.checkpoint_files import remove_device_states, replacing, save_model
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 from comlad_server.output_directory import (
     EXPORTED,
@@ -34,6 +34,7 @@ from comlad_server.output_directory import (
 )
 
 logger = logging.getLogger(__name__)
+_EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
 
 
 class Results(AbstractContextManager["Results"]):
@@ -77,7 +78,8 @@ class Results(AbstractContextManager["Results"]):
             if is_new and file.exists() and not is_same:  # the user wrote it
                 shutil.copy(file, file.with_suffix(".toml.orig"))
             if resumed is None:
-                shutil.rmtree(directory / "checkpoints", ignore_errors=True)
+                remove_newer_checkpoints(directory, -1)
+                remove_device_states(directory)
                 if not (resume and is_same):
                     remove_audits(directory)
                     (directory / SENT_ROUNDS).unlink(missing_ok=True)
@@ -89,7 +91,7 @@ class Results(AbstractContextManager["Results"]):
             self._chain = last_link(directory)
             for stale in FINAL_FILES:
                 (directory / stale).unlink(missing_ok=True)
-            shutil.rmtree(directory / EXPORTED, ignore_errors=True)
+            _remove_export(directory / EXPORTED)
             write_experiment_file(directory, experiment)
             on_error.pop_all()
 
@@ -149,6 +151,12 @@ class Results(AbstractContextManager["Results"]):
             if objective.export(model, draft):
                 for weights in draft.glob("*.safetensors"):  # these are created with mode 600
                     shutil.copymode(self.directory / "rounds.jsonl", weights)
+                names = [".", _EXPORT_LIST, *(str(x.relative_to(draft)) for x in draft.rglob("*"))]
+                (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
+                if path.exists():  # it contains unrelated files
+                    backups = (path.with_suffix(f".orig-{number}") for number in count(1))
+                    backup = path.rename(next(each for each in backups if not each.exists()))
+                    logger.warning("moved the files that were in %s to %s", path, backup)
                 draft.rename(path)
                 return
         if arrays := objective.named_arrays(model):
@@ -199,6 +207,15 @@ def versions() -> dict[str, str]:
         "protobuf": version("protobuf"),
         "build": describe_build(),
     }
+
+
+def _remove_export(path: Path) -> None:
+    """Remove the exported model of an earlier run, but leave unrelated files in its directory."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        own = {path / name for name in (path / _EXPORT_LIST).read_text("utf-8").splitlines()}
+        for file in sorted(own & {path, *path.rglob("*")}, reverse=True):  # directories come last
+            with suppress(OSError):
+                (file.rmdir if file.is_dir() else file.unlink)()
 
 
 def _encode_experiment(experiment: Experiment) -> bytes:

@@ -246,7 +246,7 @@ def test_repeated_runs_get_numbered_directories_and_resume_takes_the_last(file: 
     assert len(Path("out/small-2/rounds.jsonl").read_text().splitlines()) == 6
 
 
-@pytest.mark.parametrize("name", ["model.safetensors", "checkpoints/epoch-1.pt", "fine-tuned/a"])
+@pytest.mark.parametrize("name", ["model.safetensors", "fine-tuned/a"])
 def test_files_of_other_programs_are_not_deleted(file: Path, name: str) -> None:
     Path(name).parent.mkdir(exist_ok=True)
     Path(name).write_text("weights")

@@ -153,3 +153,48 @@ class TestDirectory:
 
         with raises("unwritable", "--out"):
             Results(tmp_path / "file", EXPERIMENT)
+
+
+def write(path: Path, text: str = "unrelated") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+@pytest.mark.parametrize("name", ["resnet.pt", "best.npz", "round-1.draft", "devices/phone/a.npy"])
+def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path, name: str) -> None:
+    unrelated = write(tmp_path / "checkpoints" / name)
+    interrupted_run(tmp_path, 2, rounds=3)
+    state = write(tmp_path / "checkpoints/devices/0123456789abcdef/history.json")
+
+    resume(tmp_path).close()
+    Results(tmp_path, EXPERIMENT, overwrite=True).close()
+
+    assert unrelated.read_text() == "unrelated"
+    assert not state.parent.exists()
+    assert not checkpoint(tmp_path, 2).exists()
+
+
+@pytest.mark.parametrize("saved", [(), (2,)])
+def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[int, ...]) -> None:
+    interrupted_run(tmp_path, *saved, rounds=3)
+    write(tmp_path / "checkpoints/best.npz")
+
+    with raises("exists", "--out") as caught:
+        Results(tmp_path, EXPERIMENT)
+
+    assert ("--resume" in str(caught.value)) == bool(saved)
+
+
+def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
+    network = Mock(export=lambda _, draft: write(draft / "nested/weights.bin", "weights"))
+    with Results(tmp_path, EXPERIMENT) as results:
+        results.finish({"rounds": 2}, np.zeros(6), network)
+    notes = write(tmp_path / "fine-tuned/notes.md")
+
+    with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+        assert list(notes.parent.iterdir()) == [notes]
+        results.finish({"rounds": 2}, np.zeros(6), network)
+
+    assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
+    assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"
