@@ -6,6 +6,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -106,7 +107,8 @@ def finish_study(
     """Complete a study, then write and print its results; None if other shards are unfinished."""
     results = complete_study(study, out, replace(options, hidden=options.hidden or as_json))
     if results is not None:
-        _finish(Report(results, command), out, as_json)
+        _warn_of_dropped_runs(report := Report(results, command), out)
+        _finish(report, out, as_json)
         return results
     print("other shards have not finished yet; the last one to finish writes the results")
     if study.tune is not None:
@@ -169,6 +171,19 @@ def tabulate_runs(
         (labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()
     }
     _finish(Report(StudyResults(study, runs)), out, as_json)
+
+
+def _warn_of_dropped_runs(report: Report, out: Path) -> None:
+    """Warn if the report in `out` contains runs that the new report lacks."""
+
+    def finished(results: dict[str, Any]) -> set[str]:
+        runs = (run for run in results["runs"] if run["failure"] is None)
+        return {json.dumps([x["seed"], x["rounds"], x["metrics"]], sort_keys=True) for x in runs}
+
+    with suppress(OSError, ValueError, KeyError, TypeError):  # there is no readable report
+        if finished(json.loads((out / "results.json").read_bytes())) - finished(report.to_json()):
+            message = "replacing the report in %s; its earlier runs are kept in %s"
+            logger.warning(message, out, out / "runs")
 
 
 def _finish(report: Report, out: Path, as_json: bool) -> None:

@@ -189,6 +189,7 @@ class _Keys(_Settings):
 
 
 _TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
+_FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
 _EXPERIMENT_KEYS = {each.name for each in fields(Experiment)} - {"name"}
 
 
@@ -219,9 +220,15 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
     with error_context(f"{path}:"):
         own = {key: value for key, value in tables.items() if key not in _TABLES}
         if misplaced := sorted(own.keys() & _EXPERIMENT_KEYS):
+            if misplaced[0] not in written:
+                message = f"`from` must name a study file; {_FILE_HINT.format(written['from'])}"
+                raise ConfigError(message, key="from", code="conflict")
             fix = "use 'seeds'" if misplaced[0] == "seed" else "in a study, put it in [experiment]"
             message = f"unknown key {misplaced[0]!r}; {fix}"
             raise ConfigError(message, key=misplaced[0], code="unknown-name")
+        if isinstance(file := tables.get("experiment"), str):
+            hint = _FILE_HINT.format(file)
+            raise invalid("experiment", file, "must be a table", hint, code="wrong-type")
         keys = read_fields(_Keys, own, _TABLES)
         experiment, experiment_directory = _with_base(
             _table(tables, "experiment"), directory, "[experiment] from"

@@ -7,7 +7,7 @@ import pytest
 from study_samples import AXES, thread, written
 
 from comlad_lab.cli import main
-from comlad_lab.study import _runner
+from comlad_lab.study import Report, _runner
 
 
 @pytest.fixture
@@ -79,3 +79,24 @@ def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
     assert caught.value.code == 2
     assert capsys.readouterr().err.startswith("comlad: --seeds ")
+
+
+@pytest.mark.usefixtures("one_process")
+def test_warns_of_a_replaced_report_and_restores_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Report, "figures", lambda _: {})
+    out = tmp_path / "out"
+    command = ["study", str(written(tmp_path)), "--out", str(out), "--jobs", "1"]
+    main([*command, "--seeds", "1"])
+    main(command)
+    main(command)
+    complete = (out / "results.json").read_text()
+    assert str(out / "runs") not in caplog.text
+
+    main([*command, "--seeds", "1", "--set", "rounds=1"])
+    assert str(out / "runs") in caplog.text
+
+    monkeypatch.setattr(_runner, "worker_processes", None)  # computing a run would fail
+    main(command)
+    assert (out / "results.json").read_text() == complete

@@ -219,3 +219,15 @@ def test_needs_no_axis(tmp_path: Path) -> None:
     (variant,) = read_study(path).variants()
 
     assert str(variant) == "alone"
+
+
+@pytest.mark.parametrize(("key", "code"), [("experiment", "wrong-type"), ("from", "conflict")])
+def test_explains_how_to_use_an_experiment_file(tmp_path: Path, key: str, code: ErrorCode) -> None:
+    (tmp_path / "e.toml").write_text(EXPERIMENT.replace("[experiment]", ""))
+    (study := tmp_path / "s.toml").write_text(f'{key} = "e.toml"')
+
+    with raises(code, key) as caught:
+        read_study(study)
+
+    study.write_text(str(caught.value).rpartition("write ")[2])
+    assert read_study(study).experiment["rounds"] == 4
