@@ -11,14 +11,21 @@ from comlad.prediction import Prediction, load_model
 from comlad.runs import read_summary
 from comlad_deploy.files import csv_text, write_file
 from comlad_lab.text import describe_scores
+from comlad_server.audit_files import AUDITS
+from comlad_server.output_directory import EXPORTED, FINAL_FILES, SENT_ROUNDS
 
 logger = logging.getLogger(__name__)
+_RUN_FILES = (*FINAL_FILES, SENT_ROUNDS, "experiment.toml", "rounds.jsonl")
+_RUN_DIRECTORIES = (AUDITS, EXPORTED, "checkpoints")
 
 
 def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> None:
     """Write the predictions to `out` or stdout. In CSV mode, the metrics go to stderr."""
-    if out is not None and out.resolve() == Path(data).resolve():
-        message = f"--out {out} would overwrite the input samples; choose a different file"
+    inputs = [run / name for name in (*_RUN_FILES, *_RUN_DIRECTORIES)]
+    if out is not None and out.exists():  # a new file in a data directory is harmless
+        inputs.append(Path(data))
+    if out is not None and any(out.resolve().is_relative_to(path.resolve()) for path in inputs):
+        message = f"--out {out} is part of the run or of the input data; choose a different file"
         raise ConfigError(message, key="--out", code="exists")
     model = load_model(run)
     summary = read_summary(run) or {}

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from document_text import code_blocks, files_in
+from expected_errors import raises
 from own_tables import patients, run_on
 
 from comlad.datasets import SampleData
@@ -16,6 +17,7 @@ from comlad.errors import ConfigError
 from comlad.prediction import load_model
 from comlad.problems import PROBLEMS
 from comlad_lab.cli import main as comlad
+from comlad_lab.predict import predict_file
 
 Capture = pytest.CaptureFixture[str]
 
@@ -232,3 +234,13 @@ def test_warns_if_samples_affect_each_other(caplog: pytest.LogCaptureFixture) ->
     assert "BatchNorm" in caplog.text
     with pytest.raises(ConfigError, check=lambda error: error.code == "failed"):
         model.predict(table[:1])
+
+
+@pytest.mark.parametrize(
+    "out", ["new.csv", "p/model.npy", "p/../p/rounds.jsonl", "p/checkpoints/round-0000000001.npz"]
+)
+def test_refuses_to_overwrite_the_run_or_the_samples(out: str) -> None:
+    Path("new.csv").touch()
+
+    with raises("exists", "--out"):
+        predict_file(Path("p"), "new.csv", Path(out), as_json=False)
