@@ -7,7 +7,7 @@ and data. The file works with both docker-compose 1.29 and `docker compose`.
 from pathlib import Path
 
 from comlad.config import require
-from comlad_deploy.files import write_file
+from comlad_deploy.files import write_generated_file
 from comlad_deploy.templates import Values, render
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports
@@ -17,7 +17,7 @@ def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
     if out is None:
         print(compose_file(devices, own_data), end="")
     else:
-        write_file(out, compose_file(devices, own_data))
+        write_generated_file(out, compose_file(devices, own_data))
 
 
 def compose_file(count: int, own_data: bool = False) -> str:

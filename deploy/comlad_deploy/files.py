@@ -2,6 +2,7 @@
 
 import csv
 import io
+import logging
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from comlad.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 
 @contextmanager
@@ -32,6 +35,15 @@ def write_file(path: Path, contents: str | bytes) -> None:
             draft.replace(path)
         finally:
             draft.unlink(missing_ok=True)
+
+
+def write_generated_file(path: Path, contents: str | bytes) -> None:
+    """Write a file that the user may have edited, with a warning if its contents change."""
+    data = contents.encode() if isinstance(contents, str) else contents
+    with writing(path):
+        if path.is_file() and path.read_bytes() != data:
+            logger.warning("replacing %s", path)
+    write_file(path, data)
 
 
 def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from expected_errors import raises
 
-from comlad_deploy.compose import compose_file
+from comlad_deploy.compose import compose_file, write_compose
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 COMPOSE, SCRIPTS = DEPLOY / "compose", DEPLOY / "docker" / "bin"
@@ -254,3 +254,16 @@ def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> Non
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1
     assert re.match("cluster-demo: (cannot connect to Docker|docker is not inst)", line)
+
+
+def test_warns_only_if_a_file_changes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "compose.yaml"
+    write_compose(2, False, file)
+    write_compose(2, False, file)
+    assert not caplog.messages
+
+    file.write_text("# edited")
+    write_compose(2, False, file)
+
+    assert caplog.messages == [f"replacing {file}"]
+    assert file.read_text("utf-8") == compose_file(2)

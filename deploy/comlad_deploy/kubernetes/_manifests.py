@@ -15,7 +15,7 @@ from comlad.engine import process_groups
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
-from comlad_deploy.files import write_file
+from comlad_deploy.files import write_generated_file
 from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles, sized_experiment
 from comlad_deploy.templates import TEMPLATES, Values, render
 
@@ -98,9 +98,10 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
         documents = [values]
         if path.name == "devices.yaml":
             documents = [values | _job(deployment, files, *job) for job in jobs.items()]
-        write_file(out / path.name, "---\n".join(f"{render(path, each)}\n" for each in documents))
+        text = "---\n".join(f"{render(path, each)}\n" for each in documents)
+        write_generated_file(out / path.name, text)
     for name, contents in files.copied.items():
-        write_file(out / "files" / name, contents)
+        write_generated_file(out / "files" / name, contents)
     return _describe(deployment, files, byzantine, out)
 
 
