@@ -2,7 +2,7 @@
 
 import re
 import sys
-from argparse import ArgumentParser
+from argparse import PARSER, Action, ArgumentParser
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
@@ -11,21 +11,27 @@ from typing import Any
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
+# For a command that takes no experiment: the name in its --set of each experiment key that it has.
+Settings = Mapping[str, str] | None
 
-def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> ConfigError:
+
+def unknown(
+    what: str, name: str, known: Iterable[str], table: str = "", settings: Settings = None
+) -> ConfigError:
     """The error for an unknown name.
 
     Its code is "renamed" for a different spelling of a known name and for the names in
     _aliases.toml, and "unknown-name" otherwise.
 
     Args:
-        what: The type of name: "key", "option", "family", or a family such as "aggregator".
+        what: The type of name: "key", "option", "command", "family", or a family's name.
         table: The experiment table that contains the key, if any.
     """
     names, plain = sorted(known), _normalized(name)
     key = name if what in ("key", "option") else "kind"
     spellings = {_normalized(each): each for each in names}
-    advice = _advice(what, name, names, table) | {a: f"use {b!r}" for a, b in spellings.items()}
+    advice = _advice(what, name, names, table, settings)
+    advice |= {a: f"use {b!r}" for a, b in spellings.items()}
     if plain in advice:
         return ConfigError(f"unknown {what} {name!r}; {advice[plain]}", key=key, code="renamed")
     near = get_close_matches(plain, spellings, 1)
@@ -39,7 +45,9 @@ def unknown(what: str, name: str, known: Iterable[str], table: str = "") -> Conf
 
 
 class OptionParser(ArgumentParser):
-    """An ArgumentParser that suggests a replacement for an unknown option."""
+    """An ArgumentParser that suggests a replacement for an unknown option or command."""
+
+    settings: Settings = None
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         args = sys.argv[1:] if args is None else list(args)
@@ -50,8 +58,13 @@ class OptionParser(ArgumentParser):
                 break  # the parser of the subcommand checks the rest
             option = word.partition("=")[0]
             if re.fullmatch(r"--\S+", option) and not any(k.startswith(option) for k in known):
-                self.error(str(unknown("option", option, known)))
+                self.error(str(unknown("option", option, known, settings=self.settings)))
         return super().parse_known_args(args, namespace)
+
+    def _check_value(self, action: Action, value: Any) -> None:
+        if action.nargs == PARSER and value not in (commands := action.choices or ()):
+            self.error(str(unknown("command", value, commands)))
+        super()._check_value(action, value)
 
 
 def _normalized(name: str) -> str:
@@ -60,7 +73,9 @@ def _normalized(name: str) -> str:
     return re.sub(r"is(?=e|ation)", "iz", name).replace("our", "or").replace("tred", "tered")
 
 
-def _advice(what: str, name: str, known: Collection[str], table: str) -> dict[str, str]:
+def _advice(
+    what: str, name: str, known: Collection[str], table: str, settings: Settings
+) -> dict[str, str]:
     """The replacement for each normalized alias, as the end of an error message."""
     aliases = read_toml(Path(__file__).with_name("_aliases.toml"))
     advice: dict[str, str] = {}
@@ -71,7 +86,9 @@ def _advice(what: str, name: str, known: Collection[str], table: str) -> dict[st
         names = [*map(_normalized, row["old"] + ([] if key in (name, "kind") else [key]))]
         if local := [key for key in _keys_for(table, row["new"]) if key in known]:
             advice |= dict.fromkeys(names, f"use {local[0]!r}{_note(row)}")
-        elif not (row.get("here") or (table and home == table)):
+        elif settings and first in settings:
+            advice |= dict.fromkeys(names, f"use --set {settings[first]}=VALUE")
+        elif settings is None and not (row.get("here") or (table and home == table)):
             text = f"set {place} in the experiment file" if what == "option" else f"use {place}"
             text = f"use --set {first}=VALUE" if "--set" in known else text
             advice = dict.fromkeys(names, text + _note(row)) | advice

@@ -1,8 +1,8 @@
 """Declare a subcommand: its help text, its options, and the function that it calls."""
 
 from argparse import ArgumentParser
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import Any
@@ -22,6 +22,7 @@ class Command:
         function: "MODULE:NAME". It is imported on use, so that other commands start quickly. If it
             returns a string or an iterator of lines, they are printed.
         packages: The optional modules that the function requires.
+        settings: The name in --set of each supported experiment key; None if it takes experiments.
     """
 
     name: str
@@ -30,9 +31,11 @@ class Command:
     description: str
     options: Sequence[Option]
     packages: Sequence[str] = ()
+    settings: Mapping[str, str] | None = field(default_factory=dict)
 
-    def add_to(self, add_parser: Callable[..., ArgumentParser]) -> None:
+    def add_to(self, add_parser: Callable[..., Any]) -> None:
         parser = add_parser(self.name, help=self.summary, description=self.description)
+        parser.settings = self.settings
         for add in self.options:
             add(parser)
         parser.set_defaults(command=self)

@@ -72,6 +72,7 @@ KUBERNETES = Command(
         ),
         option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),
     ],
+    settings=None,
 )
 
 SPLIT = Command(
@@ -93,4 +94,5 @@ SPLIT = Command(
         option("--out", "DIR", "output directory", type=Path, default=Path()),
         flag("--overwrite", "replace existing files"),
     ],
+    settings={"seed": "data_seed", **{f"problem.{x}": x for x in ("split", "label", "held_out")}},
 )

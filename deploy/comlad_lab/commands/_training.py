@@ -62,6 +62,7 @@ RUN = Command(
         flag("--open", "open the live dashboard in a browser", "in_browser"),
         JSON,
     ],
+    settings=None,
 )
 
 PREDICT = Command(
@@ -105,6 +106,7 @@ STUDY = Command(
         JSON,
     ],
     packages=_STUDY_PACKAGES,
+    settings=None,
 )
 
 REPRODUCE = Command(
@@ -155,4 +157,5 @@ BANDWIDTH = Command(
         JSON,
     ],
     packages=_STUDY_PACKAGES,
+    settings=None,
 )

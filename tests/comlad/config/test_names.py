@@ -57,7 +57,7 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
     registry = REGISTRIES[family]
     for row in ALIASES[family[:-1]]:
         if "set" in row:
-            read(row["set"])
+            read(f"{family[:-1]}.kind={row['old'][0]}", *row["set"].split(" and "))
         else:
             registry.lookup(*row["new"])
         for old in row["old"]:
@@ -128,6 +128,13 @@ def test_names_the_kinds_that_have_a_key() -> None:
     assert "'torch'" in str(caught.value)
 
 
+def test_lists_the_keys_of_the_chosen_kind_first() -> None:
+    with raises("unknown-name", "compressor.bits") as caught:
+        read('compressor={kind="qsgd",bits=4}')
+
+    assert "levels" in str(caught.value).partition("'chunk-quantization'")[0]
+
+
 def test_recognizes_a_misspelled_alias() -> None:
     with raises("unknown-name", "n-clinets") as caught:
         read("n-clinets=3")
@@ -152,6 +159,18 @@ def test_suggests_only_a_similar_name() -> None:
         ("comlad run x.toml --num-clients=3", "--set devices.count="),
         ("comlad run x.toml --rounds 3", "--set rounds="),
         ("comlad run x.toml --per_process 3", "'--per-process'"),
+        ("comlad split digits --clients 3", "'--devices'"),
+        ("comlad split digits --seed 1", "--set data_seed="),
+        ("comlad split digits --label y", "--set label="),
+        ("comlad split digits --lr 1", "choose from"),
+        ("comlad demo --lr 1", "choose from"),
+        ("comlad reproduce fig6 --lr 1", "choose from"),
+        ("comlad study x.toml --lr 1", "--set step.learning_rate="),
+        ("comlad --log-level info dashboard", "'page'"),
+        ("comlad demo --no-dashboard", "'--no-page'"),
+        ("comlad run x.toml --dashboard", "'--open'"),
+        ("comlad-server --dashboard x:1", "'--page'"),
+        ("comlad-server --dashboard-public", "'--page-public'"),
         ("comlad-server --config x.toml", "'--experiment'"),
         ("comlad-server --address x:1", "'--listen'"),
         ("comlad-device --address x:1", "'--server'"),
