@@ -44,8 +44,8 @@ class Experiment:
 
     Args:
         attack_target: The key [attack] replaces; None selects `default_target`.
-        filled_in: The dotted keys that a preset or [audit] has filled in, by source. It is only
-            used for messages, and is neither compared nor saved.
+        filled_in: The dotted keys that a preset, [audit] or coding.load has filled in, by source.
+            It is only used for messages, and is neither compared nor saved.
     """
 
     name: str

@@ -13,7 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 from comlad.aggregation import AGGREGATORS, Aggregation
 from comlad.attacks import ATTACKS, Attack
 from comlad.audit import Audit, with_audit_defaults
-from comlad.coding import CODINGS
+from comlad.coding import CODINGS, Cyclic
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 from comlad.config import (
     Registry,
@@ -126,15 +126,19 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         homes = _tables_with(error.key, tables, directory) if error.code == "unknown-name" else {}
         if not homes or f"[{table}]" in homes.values():
             raise
+        problem, given = f"unknown key {error.key!r}", tables.get(table)
+        if table in homes and isinstance(given, Mapping) and "kind" in given:
+            keys = ", ".join(sorted(_parameters(table, given, directory)))
+            problem = f"{given['kind']} has no key {key!r}" + (keys and f"; its keys are {keys}")
         raise ConfigError(
-            f"unknown key {error.key!r}; {key} belongs in {', or in '.join(homes.values())}",
+            f"{problem}; {key} belongs in {', or in '.join(homes.values())}",
             key=error.key,
             code=error.code if table in homes else "renamed",
         ) from error
 
 
 def describe_filled_in(experiment: Experiment) -> list[str]:
-    """The settings that a preset or [audit] has filled in, one line per table."""
+    """The settings that a preset, [audit] or coding.load has filled in, one line per table."""
     lines = []
     for source, keys in experiment.filled_in.items():
         settings = []
@@ -247,6 +251,9 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
     if "attack" in tables and "command" not in tables["attack"]:
         with error_context("[attack]"):
             tables["attack"], target = read_attack_target(tables["attack"])
+    coding = _read_component(tables, "coding")
+    if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
+        filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
     start_from = keys.start_from and keys.start_from.replace("{seed}", str(keys.seed))
     return Experiment(
         name=keys.name,
@@ -254,7 +261,7 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
         rounds=keys.rounds,
         devices=devices,
         problem=problem,
-        coding=_read_component(tables, "coding"),
+        coding=coding,
         estimator=_read_component(tables, "estimator"),
         compressor=_read_compressor(tables),
         aggregator=aggregation,

@@ -68,7 +68,10 @@ class TestOneKeyChangesOneThing:
     def test_audit_reports_its_defaults(self) -> None:
         experiment = small(audit={"alert": 3}).experiment
 
-        assert describe_filled_in(experiment) == ["[audit] sets audit.per_round = 1"]
+        assert describe_filled_in(experiment) == [
+            "[audit] sets audit.per_round = 1",
+            'coding.load = 2 sets coding.tasks = "redrawn"',
+        ]
 
     def test_audit_reports_that_it_chooses_the_cpu(self) -> None:
         problem = {"kind": "torch", "model": "mlp"}
@@ -312,3 +315,17 @@ def test_warns_without_an_optimizer_too() -> None:
 
     assert "10 times" in rate
     assert "ef14" in mask
+
+
+@pytest.mark.parametrize(
+    ("coding", "lines"),
+    [
+        ({"load": 2}, ['coding.load = 2 sets coding.tasks = "redrawn"']),
+        ({"load": 2, "tasks": "redrawn"}, []),
+        ({"load": 1}, []),
+    ],
+)
+def test_reports_the_tasks_that_a_load_selects(coding: dict[str, Any], lines: list[str]) -> None:
+    tables = DIGITS | {"coding": coding, "step": {"learning_rate": 0.1}}
+
+    assert describe_filled_in(read_experiment(tables)) == lines
