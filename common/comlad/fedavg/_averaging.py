@@ -20,7 +20,7 @@ from comlad.aggregation import (
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg._metrics import Metrics, common_metrics, trimmed_averages
-from comlad.fedavg._model import GlobalModel, Trained
+from comlad.fedavg._model import GlobalModel, Skipped, Trained
 
 
 class RobustAveraging:
@@ -113,13 +113,10 @@ class RobustAveraging:
 
     def next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]] | None:
         """The next global model; None, after a warning, if the model must stay unchanged."""
-        if (reason := self._shortfall()) is None:
-            try:
-                return self._next_model(model)
-            except ConfigError as error:  # the aggregator failed, or the result is not finite
-                reason = str(error)
-        self._warn(f"the model does not change: {reason}")
-        return None
+        if isinstance(outcome := self._next_model(model), Skipped):
+            self._warn(f"the model does not change: {outcome.reason}")
+            return None
+        return outcome
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
         """Each client's metrics and weight, limited to the metrics of all honest clients."""
@@ -165,7 +162,9 @@ class RobustAveraging:
         missing = len(self.sampled) - len(weights) - len(self._rejected)
         return weights, self._aggregation.largest_f(len(weights), f, max(f - missing, 0))
 
-    def _next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]]:
+    def _next_model(self, model: GlobalModel) -> dict[str, NDArray[Any]] | Skipped:
+        if (reason := self._shortfall()) is not None:
+            return Skipped(reason)
         clients, aggregation = sorted(self.accepted), self._aggregation
         weights, f = self._weights_and_f()
         buffers = [self._trained[client].buffers for client in clients]
@@ -176,11 +175,14 @@ class RobustAveraging:
         used = weights if self._is_weighted else None
         context = Context(f, self._rng, tuple(clients), self._previous, used)
         with np.errstate(over="ignore", invalid="ignore"):
-            aggregate = aggregation(updates, context)
-        arrays = model.updated(aggregate, buffers, weights)
-        if aggregation.uses_previous:
+            try:
+                aggregate = aggregation(updates, context)
+            except ConfigError as error:  # for example, the trusted device did not reply
+                return Skipped(str(error))
+        outcome = model.updated(aggregate, buffers, weights)
+        if aggregation.uses_previous and not isinstance(outcome, Skipped):
             self._previous = aggregate
-        return arrays
+        return outcome
 
     def _weights(self) -> tuple[NDArray[np.int64], int]:
         """The weights of the accepted replies, and the weight that may be Byzantine."""

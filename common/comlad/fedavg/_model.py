@@ -29,6 +29,13 @@ class Trained:
     buffers: Arrays
 
 
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    """The outcome of a round that leaves the model unchanged."""
+
+    reason: str
+
+
 class GlobalModel:
     """The arrays of the global model: Q parameters, and buffers.
 
@@ -89,12 +96,8 @@ class GlobalModel:
     @np.errstate(over="ignore", invalid="ignore")
     def updated(
         self, update: NDArray[np.float64], buffers: Sequence[Arrays], weights: NDArray[np.int64]
-    ) -> dict[str, NDArray[Any]]:
-        """Apply the aggregated update, and take the weighted median of the replies' buffers.
-
-        Raises:
-            ConfigError: The next model would not be finite.
-        """
+    ) -> dict[str, NDArray[Any]] | Skipped:
+        """Apply the aggregated update, and take the weighted median of the replies' buffers."""
         arrays = {}
         for name, current in self._arrays.items():
             if name in self._parameters:
@@ -103,7 +106,7 @@ class GlobalModel:
                 new = _medians(np.stack([each[name].ravel() for each in buffers]), weights)
             arrays[name] = new.reshape(current.shape).astype(current.dtype)
             if not np.isfinite(arrays[name]).all():
-                raise ConfigError(f"array {name!r} would not be finite", code="not-finite")
+                return Skipped(f"array {name!r} would not be finite")
         return arrays
 
 

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.errors import MessageError
 from comlad.fedavg import GlobalModel
+from comlad.fedavg._model import Skipped
 from comlad.flower._npy import read_array
 
 MODEL = {
@@ -90,6 +91,7 @@ def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
 
     updated = GlobalModel(MODEL).updated(np.ones(8), buffers, np.ones(3, np.int64))
 
+    assert not isinstance(updated, Skipped)
     assert {name: array.dtype for name, array in updated.items()} == {
         name: array.dtype for name, array in MODEL.items()
     }
@@ -99,8 +101,9 @@ def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
 
 
 def test_refuses_an_update_that_overflows() -> None:
-    with raises("not-finite"):
-        GlobalModel(MODEL).updated(np.full(8, 1e5), [MODEL], np.ones(1, np.int64))
+    outcome = GlobalModel(MODEL).updated(np.full(8, 1e5), [MODEL], np.ones(1, np.int64))
+
+    assert isinstance(outcome, Skipped)
 
 
 @pytest.mark.parametrize(
