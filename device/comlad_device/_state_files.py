@@ -111,7 +111,7 @@ class StateFiles:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def close(self) -> None:
-        """Let other processes use the directory."""
+        """Release the directory lock."""
         os.close(self._handle)
 
     def _write(self, vector: NDArray[Any]) -> str:
@@ -137,5 +137,5 @@ class StateFiles:
 
 
 def warn_of_no_state(error: Exception) -> None:
-    message = "cannot save the devices' state (%s), so a restart would lose it; see --state"
-    logger.warning(message, error)
+    message = f"cannot save the devices' state ({error}), so a restart would lose it"
+    logger.warning("%s; pass a writable directory with --state", message)

@@ -73,7 +73,7 @@ class Stream:
         self._wake_writer()
 
     def send_checkpoints(self, message: bytes, *, now: bool = True) -> None:
-        """Send the list of checkpoints, now or with the next round; replaces one not yet sent."""
+        """Queue the checkpoint list, replacing any unsent list."""
         self._checkpoints = message
         if now:
             self._wake_writer()

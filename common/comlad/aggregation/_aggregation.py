@@ -129,10 +129,10 @@ class Aggregation:
 
         This includes the rounds in which the replies of Byzantine devices are rejected.
         """
-        self.check(devices, f)
-        for rejected in range(1, f + 1):
+        for rejected in range(f + 1):
             if (reason := self.shortfall(devices - rejected, f - rejected)) is not None:
-                require_enough(f"if {rejected} of the {devices} replies are rejected, {reason}")
+                case = f"if {rejected} of the {devices} replies are rejected, " if rejected else ""
+                require_enough(f"{case}{reason}; add devices or lower devices.tolerate")
         if isinstance(self.rule, UsesTrustedDevice):
             trusted = self.rule.trusted
             require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")

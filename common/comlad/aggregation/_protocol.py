@@ -182,8 +182,7 @@ class NeedsOneVector:
 
 def unmet(component: object, requirement: str, n: int, f: int) -> str:
     """The `shortfall` of a component whose requirement on n and f does not hold."""
-    found = f"there are n = {n} vectors and f = {f} may be Byzantine"
-    return f"{type(component).__name__} requires {requirement}, but {found}"
+    return f"{type(component).__name__} requires {requirement}, but n = {n} and f = {f}"
 
 
 def require_enough(shortfall: str | None) -> None:

@@ -168,7 +168,7 @@ class Auditor(RoundHook):
             int(device): tuple(map(bytes.fromhex, digests))
             for device, digests in values.get("committed", {}).items()
         }
-        # The model of the last step as it was sent, if that is a device's whole state.
+        # The last step's model as sent, for estimators whose only state is that model.
         self._last_model: Vector | None = arrays.get("last_model")
         self.findings: list[Finding] = []
         self.add(Finding(*finding) for finding in values.get("findings", ()))
@@ -240,7 +240,8 @@ class Auditor(RoundHook):
                 self.findings.append(finding)
             if finding.out:
                 self._roster.ban(finding.device, finding.description, finding.round + 1)
-            # Also after a warning. Otherwise a device could attack late and withhold its state.
+            # Extend the run after a warning too; otherwise a device could attack late and withhold
+            # its state.
             self.rounds = max(self.rounds, finding.round + 1 + self.settings.closing)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
@@ -297,7 +298,7 @@ class Auditor(RoundHook):
 
 
 def reassigned(plan: RoundPlan, excluded: Collection[int], copies: Collection[int]) -> RoundPlan:
-    """The plan in which the remaining devices take turns at the subsets of excluded devices.
+    """Reassign the subsets of excluded devices in round-robin order.
 
     Every subset is skipped equally often. The order is cyclic rather than random, so that a
     momentum averages it out. Subsets that are `copies` need no substitute.

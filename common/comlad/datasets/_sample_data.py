@@ -168,12 +168,14 @@ class SampleData:
             raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
         columns, shape = self.columns, self.shape
         needed = {
-            "columns (or shape)": not (columns or shape),
-            "classes": self.classes is None and not self.accepts_real_labels(),
-            "numeric class_weights": self.class_weights == "balanced",
+            "problem.classes": self.classes is None and not self.accepts_real_labels(),
+            "problem.columns (or problem.shape)": not (columns or shape),
+            "numeric problem.class_weights": self.class_weights == "balanced",
         }
         if self.test is None and (missing := " and ".join(filter(needed.get, needed))):
-            message = f'data = "devices" requires either a test set (test), or {missing}'
+            fact = "class counts" if missing.startswith("numeric") else "shape"
+            problem = f'with data = "devices", the server needs the data\'s {fact}'
+            message = f"{problem}; set problem.test, or set {missing}"
             raise ConfigError(message, key="test", code="missing")
         if columns is not None:
             self._forbid(("shape",), "cannot be combined with columns")

@@ -65,11 +65,13 @@ class Devices:
             require(are_ids, "byzantine", byzantine, f"must be distinct ids from 0 to {count - 1}")
             requirement = "must be a number if redraw is true"
             require(not self.redraw, "byzantine", byzantine, requirement, code="conflict")
-        minority = f"must be from 0 to {(count - 1) // 2}, fewer than half of the devices"
-        require(0 <= 2 * f < count, "byzantine", byzantine, minority)
+        minority = f"must be less than half of the {count} devices"
+        require(f >= 0, "byzantine", f, "must be at least 0")
+        require(2 * f < count, "byzantine", f, minority)
         if isinstance(self.tolerate, float):
             check_tolerance("tolerate", self.tolerate)
-        require(0 <= 2 * self.tolerated < count, "tolerate", self.tolerated, minority)
+        require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
+        require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
         drawn, quorum = self.participants, self.quorum
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
         require(0 < self.deadline_s < inf, "deadline_s", self.deadline_s, "must be positive")

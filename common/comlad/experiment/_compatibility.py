@@ -120,6 +120,7 @@ _UNREVIEWED = Feature(
 _SHARED = Feature(
     "[coding] with redundant or redrawn tasks", "coding", lambda s: s.coding != Cyclic(1, "fixed")
 )
+_UNSHARED = Feature("coding.load = 1 and fixed tasks", "coding", lambda s: not _SHARED.applies(s))
 _DRACO = Feature("DRACO", "coding.kind", lambda s: isinstance(s.coding, DecodableCoding))
 _MINIBATCHES = Feature("[sampling] batch_size", "sampling.batch_size", lambda s: s.batch_size)
 _LOCAL_STEPS = Feature("[local] steps > 1", "local.steps", lambda s: s.local.steps > 1)
@@ -272,10 +273,11 @@ CONFLICTS = (
     ),
     Conflict(
         _WEIGHTS,
-        _SHARED,
+        _UNSHARED,
         "a weight belongs to a device that keeps one subset",
         'set problem.weights = "scaled"',
         _NOT_YET,
+        requires=True,
     ),
     Conflict(_SAMPLES, _WEIGHTS, "it limits the devices' weights", _USE_WEIGHTS, requires=True),
     Conflict(_CAP, _WEIGHTS, "it limits the devices' weights", _USE_WEIGHTS, requires=True),

@@ -17,7 +17,7 @@ from comlad.problems._subsets import SampleObjective, check_shapes
 _BLOCK = 8192
 # The number of rows to convert at once, which avoids a float64 copy of the whole matrix.
 _ROWS = 4096
-# Added to a sum of squares. It exceeds any loss to underflow, even in a product of two such sums.
+# A safety margin that exceeds the underflow error of a sum of squares.
 _UNDERFLOW = 1e-150
 
 
@@ -204,6 +204,7 @@ def clipped_sum(
     # Avoid copying the features: a server could make one sample overflow and detect the delay.
     overflows = ~np.isfinite(norms)
     weighted[overflows] = 0
-    if not np.isfinite(features[overflows]).all():  # `device_arrays` prevents this with a ledger
+    if not np.isfinite(features[overflows]).all():
+        # Unreachable with a privacy ledger; see `device_arrays`.
         features = np.where(overflows[:, None], 0, features)
     return (features.T @ weighted).ravel()

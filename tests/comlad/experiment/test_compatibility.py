@@ -70,6 +70,8 @@ RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernete
 
 def triggering(row: Conflict) -> dict[str, Any]:
     settings = SETTINGS[row.a.name].split()
+    if row.requires and row.b.key == "coding":  # the default meets this requirement
+        settings.append("coding.load=2")
     if not row.requires:
         settings += SETTINGS[row.b.name].split()
         settings += _OWN_DATA.split() if _PROTECTED in settings else []

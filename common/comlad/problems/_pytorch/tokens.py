@@ -90,8 +90,8 @@ class TokenObjective(TorchObjective):
         limit = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
         requirement = f"must be at most the model's context length ({limit})"
         require(not 0 < limit < self._length, "length", self._length, requirement)
-        if getattr(module, "loss_type", "") is None:  # transformers' fallback, minus its warning
-            module.loss_type = "ForCausalLM"
+        if getattr(module, "loss_type", "") is None:
+            module.loss_type = "ForCausalLM"  # use transformers' default without its warning
         return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
 
     def _forward(
