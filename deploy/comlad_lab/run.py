@@ -45,7 +45,6 @@ logger = logging.getLogger(__name__)
 Engine = Literal["processes", "inprocess"]
 
 _DASHBOARD_ADDRESS = "127.0.0.1:0"
-# Inside the checkpoint directory, so that a new run in the same directory removes them too.
 
 
 @dataclass(frozen=True, slots=True)
