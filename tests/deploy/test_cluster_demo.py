@@ -141,7 +141,7 @@ def test_hospitals_train_on_data_of_their_own(demo: Path, tmp_path: Path) -> Non
     ("changes", "reason"),
     [
         ({"step": {"learning_rate": 1e200}}, "diverged: the loss"),
-        ({"step": {"learning_rate": 1e308}}, "no round made a step"),
+        ({"step": {"learning_rate": 1e308}}, "every round was skipped"),
     ],
 )
 def test_a_run_that_cannot_resume_fails_the_report_and_restarts_no_server(

@@ -76,7 +76,7 @@ def run(
 
     Raises:
         ConfigError: The experiment or an argument is invalid.
-        RoundError: The run diverged, a round had too few replies, or no round made a step.
+        RoundError: The run diverged, a round had too few replies, or every round was skipped.
         ComladError: With engine="processes", a process failed for any reason.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
