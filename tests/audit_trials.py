@@ -17,12 +17,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from samples import initial_state
 from threadpoolctl import threadpool_limits
 
 import comlad
 from comlad.audit import Auditor, Case, Verdict, Verifier
-from comlad.engine import describe_build
+from comlad.engine import ServerState, describe_build
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -84,7 +83,7 @@ def audit_unlike_host(
         assert other.stdout is not None
         for prepared in _experiments(rounds, suite, every):
             verifier = Verifier(prepared.method)
-            scale = verifier.first_scale(initial_state(prepared))
+            scale = verifier.first_scale(ServerState(0, prepared.initial_model()))
             bound = 2 * rounding_bound(prepared.objective, prepared.method.local.minibatches.size)
             counts["experiments"] += 1
             for _ in range(rounds):
