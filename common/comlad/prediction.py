@@ -27,7 +27,7 @@ from comlad.datasets import (
     read_new_samples,
 )
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import Prepared
+from comlad.experiment import Prepared, read_start_buffers
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
 from comlad.process.threads import restoring_torch_threads
 from comlad.runs import reading
@@ -231,6 +231,9 @@ def load_model(directory: str | Path) -> Model:
         expected = f"experiment.toml describes {objective.dimension} parameters"
         message = f"model.npy has shape {parameters.shape}, but {expected}"
         raise ConfigError(message, code="mismatch")
+    objective = objective.with_buffers(
+        read_start_buffers(str(directory), objective.initial_buffers())
+    )
     return Model(problem, objective, encoding, parameters, description.get("largest"))
 
 

@@ -92,8 +92,9 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             seconds = seconds_before + time.perf_counter() - started
             summary = session.summary("inprocess", seconds, versions())
-            description = describe_model(prepared, session.recorded_model)
-            results.finish(summary, session.recorded_model, prepared.objective, description)
+            model, buffers = session.recorded_model, session.recorded_buffers
+            description = describe_model(prepared, model)
+            results.finish(summary, model, prepared.objective, description, buffers)
     if session.failure is not None:
         raise session.failure
     return summary

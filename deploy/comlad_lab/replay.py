@@ -63,7 +63,7 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
         failed = [t for t in range(totals.rounds) if simulation.run_round().outcome.decode_failed]
     recorded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
     decoding = describe_decoding(recorded, failed)
-    model = model_sha256(simulation.session.state.model)
+    model = model_sha256(simulation.session.state.model, simulation.session.state.buffers)
     claims = {claim for each in participation for claim in each.samples.items()}
     changed = {i for i, samples in claims if samples != prepared.all_data.train["sizes"][i]}
     absences = totals.faults["missing"] + totals.faults["rejected"]

@@ -319,7 +319,8 @@ class Client:
             self._load_history(welcome)
         if self.reports:
             self._reporter = Reporter(welcome, self._own_data.held_out)
-        decoder = RoundDecoder(welcome, group.method.local.objective.dtype, self._model)
+        dtype, buffers = group.method.local.objective.dtype, group.method.initial_buffers
+        decoder = RoundDecoder(welcome, dtype, self._model, buffers)
         return _Joined(decoder, group, claims)
 
     def _load_history(self, welcome: Welcome) -> None:

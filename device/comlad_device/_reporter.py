@@ -2,10 +2,8 @@
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.engine import Assignment
@@ -31,7 +29,7 @@ class Reporter:
     def start(self, assignment: Assignment) -> None:
         """Start evaluating the round's model if an evaluation is due."""
         if self._evaluation is None and assignment.round % self._every == 0:
-            work = asyncio.to_thread(self._evaluate, assignment.round, assignment.model)
+            work = asyncio.to_thread(self._evaluate, assignment)
             self._evaluation = asyncio.create_task(work)
 
     def take(self) -> list[bytes]:
@@ -41,7 +39,8 @@ class Reporter:
         evaluation, self._evaluation = self._evaluation, None
         return [evaluation.result()]
 
-    def _evaluate(self, round: int, model: NDArray[Any]) -> bytes:
-        model = model.astype(np.float64, copy=False)
+    def _evaluate(self, assignment: Assignment) -> bytes:
+        model = assignment.model.astype(np.float64, copy=False)
+        objectives = [each.with_buffers(assignment.buffers) for each in self._objectives]
         with np.errstate(over="ignore", invalid="ignore"):
-            return encode_report(round, [each.evaluate(model) for each in self._objectives])
+            return encode_report(assignment.round, [each.evaluate(model) for each in objectives])

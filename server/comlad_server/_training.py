@@ -299,7 +299,8 @@ class TrainingRun:
             if warnings := hook.warnings(session.totals):
                 summary["warnings"] = [*warnings, *summary.get("warnings", ())]
         model, objective = session.recorded_model, self._prepared.objective
-        self._results.finish(summary, model, objective, describe_model(self._prepared, model))
+        description = describe_model(self._prepared, model)
+        self._results.finish(summary, model, objective, description, session.recorded_buffers)
         return summary
 
     async def _end_transfers(self, since: float) -> None:

@@ -23,7 +23,14 @@ from comlad_server.checkpoints import Checkpoint, find_checkpoint
 # The directory that `from_pretrained` loads.
 EXPORTED = "fine-tuned"
 # The files that a run writes when it ends.
-FINAL_FILES = ("summary.json", "model.npy", "model.json", "model.safetensors", "page.html")
+FINAL_FILES = (
+    "summary.json",
+    "model.npy",
+    "buffers.npy",
+    "model.json",
+    "model.safetensors",
+    "page.html",
+)
 # The number of rounds that count towards the privacy budget.
 SENT_ROUNDS = "sent-rounds.txt"
 

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, write_experiment
-from comlad.problems import Objective
+from comlad.problems import NO_BUFFERS, Objective
 from comlad.runs import RoundRecord, Totals, read_summary
 from comlad_server.audit_files import encode_record, last_link, remove_audits
 from comlad_server.checkpoint_files import remove_device_states, replacing, save_model
@@ -133,13 +133,19 @@ class Results(AbstractContextManager["Results"]):
         model: NDArray[np.float64],
         objective: Objective | None = None,
         description: Mapping[str, Any] | None = None,
+        buffers: NDArray[Any] = NO_BUFFERS,
     ) -> None:
         """Write the model, and summary.json last: its presence marks the results as complete.
 
         Args:
             objective: Exports a neural network as fine-tuned/ or model.safetensors.
             description: The contents of model.json, if the model predicts labels.
+            buffers: The model's buffers, for buffers.npy.
         """
+        if len(buffers):
+            with _name_in_error(path := self.directory / "buffers.npy"), replacing(path) as file:
+                np.save(file, buffers)
+            objective = objective and objective.with_buffers(buffers)
         with _name_in_error(path := self.directory / "model.npy"):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
         if objective is not None:

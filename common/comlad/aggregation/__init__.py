@@ -4,6 +4,7 @@ from comlad.aggregation._aggregate import aggregate
 from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._blocks import Rows
 from comlad.aggregation._bucketing import Bucketing
+from comlad.aggregation._buffers import aggregate_buffers
 from comlad.aggregation._caf import CAF
 from comlad.aggregation._centered_clipping import CenteredClipping
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
@@ -76,6 +77,7 @@ __all__ = [
     "UsesTrustedDevice",
     "Weighting",
     "aggregate",
+    "aggregate_buffers",
     "check_tolerance",
     "is_sample_count",
     "squared_distances_to",

@@ -31,6 +31,7 @@ class Payload:
             for a dense vector, where k = Q.
         index_bytes: The indices in the compressor's format; empty if the server knows them.
         steps: The number of local steps behind the vector if a time budget cut them short, or 0.
+        buffers: The bytes of the model's buffers on the device; empty if they are unchanged.
     """
 
     values: NDArray[Any]
@@ -38,6 +39,7 @@ class Payload:
     indices: Indices | None = None
     index_bytes: bytes = b""
     steps: int = 0
+    buffers: bytes = b""
 
     def check(self, dimension: int) -> None:
         """Raise MessageError unless the values and indices form a vector of this length."""

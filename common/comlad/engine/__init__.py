@@ -45,7 +45,7 @@ from comlad.engine._plan import (
     draw_tasks,
     plan_round,
 )
-from comlad.engine._replies import Replies
+from comlad.engine._replies import Replies, read_buffers
 from comlad.engine._roster import Roster, Tally, TooFew
 from comlad.engine._server import Outcome, close_round
 from comlad.engine._states import (
@@ -101,6 +101,7 @@ __all__ = [
     "overheard",
     "plan_round",
     "process_groups",
+    "read_buffers",
     "recover_states",
     "run_devices",
     "states_after_round",

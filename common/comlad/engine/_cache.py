@@ -32,7 +32,8 @@ def cache_replies(state: ServerState, replies: Replies) -> ServerState:
     payloads = replies.collector.take(devices)
     updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
     for device, payload in zip(devices, payloads, strict=True):
-        updates[device] = CachedUpdate(cohort.round_of(device), payload.values, payload.indices)
+        sent = payload.values, payload.indices, replies.buffers.get(device)
+        updates[device] = CachedUpdate(cohort.round_of(device), *sent)
     if aggregates_messages(method.estimator):
         states, last_accepted = reconstruct(state, replies, devices, ())
     else:
@@ -42,7 +43,7 @@ def cache_replies(state: ServerState, replies: Replies) -> ServerState:
         states, last_accepted = reconstruct(state, replies, devices, rows)
         for device, row in zip(devices, rows, strict=True):
             values = _shared(row, states.get(device, {}))
-            updates[device] = CachedUpdate(cohort.round_of(device), values)
+            updates[device] = updates[device]._replace(values=values, indices=None)
     cache = UpdateCache(updates, frozenset(cohort.faulty - cohort.excluded))
     return replace(state, estimator_states=states, last_accepted=last_accepted, cache=cache)
 

@@ -86,7 +86,7 @@ class DeviceGroup:
         local, plan = self.method.local, assignment
         shared = plan.round, plan.plan_id, plan.model, plan.full_round
         subsets = plan.task_subsets(local.coding)
-        batch = TaskBatch(*shared, self.keys, plan.tasks, subsets, steps=plan.steps)
+        batch = TaskBatch(*shared, self.keys, plan.tasks, subsets, None, plan.steps, plan.buffers)
         return local.minibatches.add_to(batch, local.objective)
 
     def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
@@ -188,6 +188,11 @@ def device_messages(
             steps
         ) < group.method.local.settings.steps:
             payloads[slot] = replace(payload, steps=len(steps))
+    for slot, local in enumerate(result.gradients if len(assignment.buffers) else ()):
+        # An attack may have chosen the buffers of its payload.
+        if (payload := payloads[slot]) and local.buffers is not None and not payload.buffers:
+            buffers = local.buffers.astype(group.method.initial_buffers.dtype, copy=False)
+            payloads[slot] = replace(payload, buffers=buffers.tobytes())
 
     attack_states, simulated = interceptor.attack_states, interceptor.simulated
     after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from comlad.coding import Coding
 from comlad.estimators import StateVectors, Vector
 from comlad.method import Method, SentModel, Steps
+from comlad.problems import NO_BUFFERS
 from comlad.rng import Stream, run_generator
 from comlad.steps import StepState
 
@@ -35,11 +36,13 @@ class CachedUpdate(NamedTuple):
         round: The round of the model at which it was computed.
         values: Its values, shape (width,) or that of `indices`.
         indices: The ascending coordinates of the values; None for a dense vector.
+        buffers: The buffers that came with it, shape (B,); None if the model has none.
     """
 
     round: int
     values: Vector
     indices: NDArray[Any] | None = None
+    buffers: Vector | None = None
 
 
 class UpdateCache(NamedTuple):
@@ -66,6 +69,7 @@ class ServerState:
         step_state: The state of the server optimizer, such as its momentum.
         sent: The state of the downlink; None unless it is compressed.
         cache: The updates that the last round aggregated; empty if rounds are synchronous.
+        buffers: The model's buffers, such as BatchNorm statistics, shape (B,).
     """
 
     round: int
@@ -77,6 +81,7 @@ class ServerState:
     step_state: StepState = field(default_factory=dict)
     sent: SentModel | None = None
     cache: UpdateCache = EMPTY_CACHE
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -95,6 +100,7 @@ class _Plan:
         full_round: If true, devices use all their samples instead of a minibatch.
         last_accepted: Each device's last accepted reply; None if devices keep no state.
         max_staleness: The number of later rounds in which a reply may still count.
+        buffers: The model's buffers, shape (B,).
     """
 
     round: int
@@ -108,6 +114,7 @@ class _Plan:
     full_round: bool = False
     last_accepted: tuple[LastAccepted, ...] | None = None
     max_staleness: int = field(default=0, kw_only=True)
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS, kw_only=True)
 
     def task_subsets(self, coding: Coding) -> NDArray[np.intp]:
         """The subsets of each device's task, shape (rows, d)."""
@@ -184,6 +191,7 @@ class RoundPlan(_Plan):
             full_round=self.full_round,
             last_accepted=None if accepted is None else tuple(accepted[row] for row in rows),
             max_staleness=self.max_staleness,
+            buffers=self.buffers,
             slots=slots,
         )
 
@@ -215,6 +223,7 @@ def plan_round(
         full_round=full_round,
         last_accepted=_last_accepted(method, state),
         max_staleness=max_staleness,
+        buffers=state.buffers,
         participants=participants,
         sent=state.sent,
         checksum=checksum,

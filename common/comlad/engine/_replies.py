@@ -32,6 +32,7 @@ class Replies:
     Attributes:
         compressors: The compressor that each device must use in this round, by device id.
         checksums: The CRC-32 of each reply's values, if replies identify the devices' states.
+        buffers: The buffers of each reply by device id; empty if the model has none.
         stray: The device id and the reason for each message that was not an expected reply.
     """
 
@@ -47,6 +48,7 @@ class Replies:
         )
         self.compressors = method.compressors(plan.full_round, plan.starts_fresh())
         self.checksums: dict[int, int] = {}
+        self.buffers: dict[int, NDArray[Any]] = {}
         self.stray: list[tuple[int, str]] = []
 
     def plan_of(self, *devices: int) -> RoundPlan:
@@ -60,13 +62,13 @@ class Replies:
             raise error
 
     def accept_all(
-        self, replies: Sequence[Reply], steps: Sequence[int] = ()
+        self, replies: Sequence[Reply], steps: Sequence[int] = (), buffers: Sequence[bytes] = ()
     ) -> dict[int, Exception]:
         """Validate replies and accept the valid ones. Returns the errors by position, ascending.
 
         The caller must `reject` the devices of the failed replies. An error is a MessageError
         unless a custom compressor or a hook has a bug, which must not lose the other replies.
-        `steps` has the `Payload.steps` that each reply claims.
+        `steps` has the `Payload.steps` that each reply claims, and `buffers` its `Payload.buffers`.
         """
         errors, seen, missing = dict[int, Exception](), set[int](), self.cohort.missing
         by_format = defaultdict[int, list[tuple[int, Reply]]](list)
@@ -76,6 +78,7 @@ class Replies:
                     seen.add(device)
                     if steps and steps[position]:
                         self._claim_steps(device, steps[position])
+                    self._read_buffers(device, buffers[position] if buffers else b"")
                     for hook in self._hooks:
                         indices = hook.received(device, values, indices)  # noqa: PLW2901
                     reply = device, values, indices
@@ -115,6 +118,12 @@ class Replies:
             raise MessageError(f"steps must be {allowed}, but is {steps}", key="steps")
         self.cohort.steps[device] = steps
 
+    def _read_buffers(self, device: int, data: bytes) -> None:
+        if data:
+            self.buffers[device] = read_buffers(data, self.method.initial_buffers)
+        elif len(self.plan.buffers):
+            self.buffers[device] = self.plan_of(device).buffers
+
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
         devices, values, indices = zip(*replies.values(), strict=True)
@@ -142,6 +151,17 @@ class Replies:
         payloads = read_all(compressor, messages, width, masks)
         _require_finite(all_values(payloads), self.method.dtype)
         return payloads
+
+
+def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:
+    """Decode finite buffers with the size and type of `like`, or raise MessageError."""
+    if len(data) != like.nbytes:
+        reason = f"expected {like.nbytes} bytes of buffers, but got {len(data)}"
+        raise MessageError(reason, key="buffers", code="wrong-size")
+    buffers = np.frombuffer(data, like.dtype)
+    if not np.isfinite(buffers).all():
+        raise MessageError("the buffers contain infinity or NaN", key="buffers", code="not-finite")
+    return buffers
 
 
 class _Copies:

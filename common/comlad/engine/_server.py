@@ -6,13 +6,14 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.random import Generator
 
-from comlad.aggregation import Context
+from comlad.aggregation import Context, aggregate_buffers
 from comlad.engine._cache import cache_replies, cached_vectors
 from comlad.engine._plan import EMPTY_CACHE, ServerState
 from comlad.engine._replies import Replies
 from comlad.engine._roster import Tally, TooFew
 from comlad.engine._states import reconstruct
-from comlad.method import AggregatorInput, Skipped
+from comlad.estimators import Vector
+from comlad.method import AggregatorInput, Skipped, is_finite
 from comlad.rng import Stream, run_generator
 
 
@@ -76,6 +77,8 @@ def close_round(
 
     if isinstance(result.values, Skipped):
         return skip(result.values.reason)
+    if not is_finite(buffers := _new_buffers(state, replies, tally)):
+        return skip("the new buffers would not be finite")
     stepped = method.optimizer(
         state.model,
         result.values,
@@ -100,9 +103,20 @@ def close_round(
         step_state=stepped.state,
         sent=sent,
         cache=state.cache if plan.max_staleness else EMPTY_CACHE,
+        buffers=buffers,
     )
     distances = dict(zip(tally.devices, result.distances, strict=False))
     return new_state, Outcome(None, result.suspects, result.decode_failed, distances, stepped.norm)
+
+
+def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
+    """Aggregate the buffers that came with the round's updates, including the cached ones."""
+    if not len(state.buffers):
+        return state.buffers
+    cached = {i: update.buffers for i, update in state.cache.updates.items()}
+    sent = cached if replies.plan.max_staleness else replies.buffers
+    rows, robust = np.array([sent[i] for i in tally.devices]), replies.method.robust_buffers
+    return aggregate_buffers(rows, tally.weights, robust=robust).astype(state.buffers.dtype)
 
 
 def _lazy_generator(seed: int, round: int) -> Callable[[], Generator]:

@@ -65,6 +65,8 @@ class LocalGradient:
         full_round: True if devices use all their samples in this round.
         elapsed: In an asynchronous run, the number of rounds since the device's last accepted
             reply; otherwise 1. A momentum must decay once for each of these rounds.
+        buffers: The device's buffers after training, shape (B,); None if they are unchanged. They
+            bypass the estimator and the compressor.
     """
 
     model: Vector
@@ -72,6 +74,7 @@ class LocalGradient:
     at_last_model: Vector | None = None
     full_round: bool = False
     elapsed: int = 1
+    buffers: Vector | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -8,7 +8,7 @@ from comlad.experiment._on_devices import with_device_data, with_earlier_scales,
 from comlad.experiment._prepare import prepare
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._presets import PRESETS
-from comlad.experiment._start import model_file, read_start
+from comlad.experiment._start import model_file, read_start, read_start_buffers
 from comlad.experiment._toml_tables import (
     changed_tables,
     code_directories,
@@ -44,6 +44,7 @@ __all__ = [
     "read_experiment",
     "read_experiment_file",
     "read_start",
+    "read_start_buffers",
     "reassigns_subsets",
     "run_warnings",
     "secrets_of",

@@ -4,6 +4,7 @@ from functools import partial
 
 import numpy as np
 
+from comlad.aggregation import Aggregation, Mean
 from comlad.engine import Secrets
 from comlad.estimators import aggregates_messages
 from comlad.experiment._experiment import Experiment
@@ -57,6 +58,8 @@ def build_method(experiment: Experiment, objective: Objective, batch_size: int |
         aggregator=aggregator,
         optimizer=optimizer,
         seed=seed,
+        robust_buffers=experiment.devices.tolerated > 0
+        or experiment.aggregator != Aggregation(Mean()),
     )
 
 

@@ -40,6 +40,7 @@ class Setup(NamedTuple):
     measures_gradients: bool = False
     runner: Runner | None = None
     attack_target: AttackTarget | None = None
+    has_buffers: bool = False  # known only once the model has been built
 
 
 class Feature(NamedTuple):
@@ -97,6 +98,11 @@ _OWN_DATA = Feature(
 _GPU = Feature("a GPU", "problem.device", lambda s: getattr(s.problem, "device", "cpu") != "cpu")
 _ALL_CORES = Feature(
     "[problem] all_cores", "problem.all_cores", lambda s: getattr(s.problem, "all_cores", False)
+)
+_BUFFERS = Feature(
+    "a model with BatchNorm statistics or other trained buffers",
+    "problem.model",
+    lambda s: s.has_buffers,
 )
 _HONEST_SPLIT = Feature(
     '[problem] split_among = "honest"',
@@ -211,6 +217,7 @@ _SIMULATE = 'set privacy.mode = "simulated"'
 _SYNCHRONOUS = "set devices.max_staleness = 0"
 _WITH_BUDGET = f"{_SYNCHRONOUS} (with local steps, local.budget_s keeps slow devices on time)"
 _USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
+_NO_BUFFERS = "replace BatchNorm with GroupNorm"
 
 CONFLICTS = (
     Conflict(_AUDIT, _PRIVACY, "the server cannot recompute secret noise", "remove [audit]"),
@@ -238,6 +245,8 @@ CONFLICTS = (
         f'set problem.kind = "softmax-regression" (supported: {", ".join(PRIVATE_PROBLEMS)})',
         _NOT_YET,
     ),
+    Conflict(_BUFFERS, _PRIVACY, "the buffers would reveal the data without noise", _NO_BUFFERS),
+    Conflict(_BUFFERS, _AUDIT, "audits do not recompute buffers", _NO_BUFFERS, _NOT_YET),
     Conflict(_OMNISCIENT, _PROTECTED, "the attacker cannot recompute secret noise", _SIMULATE),
     Conflict(
         _REDRAW,

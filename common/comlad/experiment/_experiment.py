@@ -94,7 +94,7 @@ class Experiment:
             with error_context("[attack]"):
                 self.attack.check(devices.aggregated)
 
-    def check_compatibility(self, runner: Runner | None = None) -> None:
+    def check_compatibility(self, runner: Runner | None = None, has_buffers: bool = False) -> None:
         """Raise ConfigError if two features conflict, or if `runner` does not support one."""
         setup = Setup(
             problem=self.problem,
@@ -111,6 +111,7 @@ class Experiment:
             measures_gradients=self.evaluation.gradients,
             runner=runner,
             attack_target=self.attack_target,
+            has_buffers=has_buffers,
         )
         check_compatibility(setup)
 

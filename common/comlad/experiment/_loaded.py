@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field, replace
 
+from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
 from comlad.problems import Arrays, Data, Objective
 
@@ -27,6 +28,13 @@ class Loaded:
     device_data: Arrays = field(default_factory=dict)
     device_source: str = ""
     reporting: frozenset[int] = frozenset()
+
+    def with_buffers(self, buffers: Vector | None) -> "Loaded":
+        """The same run, with objectives that use these buffers; None keeps the initial ones."""
+        if buffers is None or not len(buffers):
+            return self
+        objective, evaluated = (x.with_buffers(buffers) for x in (self.objective, self.evaluated))
+        return replace(self, objective=objective, evaluated=evaluated)
 
     @property
     def all_data(self) -> Data:

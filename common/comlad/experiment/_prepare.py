@@ -93,11 +93,14 @@ def prepare(experiment: Experiment) -> Prepared:
     )
     for feature in features_of(experiment):
         experiment = feature.resolve(experiment, objective)
+    if len(objective.initial_buffers()):
+        experiment.check_compatibility(has_buffers=True)
     check_custom_components(experiment, objective)
     if experiment.start_from is not None:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
     prepared = Prepared(experiment, data, objective, evaluated)
     prepared.check_features()
+    prepared.initial_buffers()  # fails before any file is written if `start_from` lacks them
     return prepared
 
 

@@ -18,7 +18,7 @@ from comlad.experiment._features.device_data import can_evaluate
 from comlad.experiment._features.weights import sample_counts
 from comlad.experiment._loaded import Loaded
 from comlad.experiment._model_quality import evaluate_model
-from comlad.experiment._start import read_start
+from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.method import Method
 from comlad.network import Fleet
@@ -79,6 +79,10 @@ class Prepared(Loaded):
         model = objective.initial(run_generator(experiment.seed, Stream.INITIAL))
         return model.astype(objective.dtype, copy=False)
 
+    def initial_buffers(self) -> Vector:
+        start_from, own = self.experiment.start_from, self.method.initial_buffers
+        return own if start_from is None else read_start_buffers(start_from, own)
+
     def roster(self) -> Roster:
         roster = Roster(self.experiment.devices, self.experiment.seed, self.method.aggregator)
         for feature in self.features:
@@ -99,10 +103,12 @@ class Prepared(Loaded):
         keys = dict(enumerate(secrets.keys))
         return device_group(self.method, keys, experiment.attack, experiment.attack_target, secrets)
 
-    def evaluate(self, model: Vector, estimates: Estimates | None = None) -> Metrics:
-        return (
-            evaluate_model(self, model, estimates) if can_evaluate(self.experiment.problem) else {}
-        )
+    def evaluate(
+        self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
+    ) -> Metrics:
+        if not can_evaluate(self.experiment.problem):
+            return {}
+        return evaluate_model(self.with_buffers(buffers), model, estimates)
 
     def summarize(
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals

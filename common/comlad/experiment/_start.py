@@ -43,6 +43,18 @@ def read_start(
     return model
 
 
+def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:
+    """Read buffers.npy next to the model; raises ConfigError unless it has the shape of `like`."""
+    path = model_file(start_from).with_name("buffers.npy")
+    if not len(like):
+        return like
+    if not path.exists():
+        message = f"the model has buffers, such as BatchNorm statistics, but {path} is missing"
+        hint = "copy it from the run that saved the model"
+        raise ConfigError(f"{message}; {hint}", key="start_from", code="missing")
+    return read_start(str(path), len(like), like.dtype)
+
+
 def start_tables(start_from: str) -> dict[str, Any]:
     """The tables of the run that saved the model; empty if the model is a standalone file."""
     with suppress(ConfigError):

@@ -35,7 +35,7 @@ def summarize(
         if totals.evaluated < state.round:  # the run ended between two evaluations
             result["evaluated"] = totals.evaluated
         elif state.round >= experiment.rounds:
-            result |= diagnose(run, state.model, initial, totals)
+            result |= diagnose(run.with_buffers(state.buffers), state.model, initial, totals)
     if totals.simulated_seconds is not None:
         result["simulated_seconds"] = totals.simulated_seconds
     if method.state.is_stateful:
@@ -56,7 +56,7 @@ def summarize(
     if isinstance(experiment.coding, DecodableCoding):
         result["decode_failed"] = totals.decode_failed
     result |= {
-        "model_sha256": model_sha256(state.model),
+        "model_sha256": model_sha256(state.model, state.buffers),
         "bytes": totals.bytes,
         "devices": totals.device_bytes,
         "streams": _streams(totals),

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import aggregate
+from comlad.aggregation import aggregate_buffers
 from comlad.config import invalid
 from comlad.errors import ConfigError, MessageError
 
@@ -39,9 +39,7 @@ class Skipped:
 class GlobalModel:
     """The arrays of the global model: Q parameters, and buffers.
 
-    The aggregator sees only the parameters. Buffers, such as BatchNorm's running variances, would
-    dominate the distances between vectors. They use the coordinate-wise median instead, which lies
-    within the range of the honest values and so keeps variances positive.
+    The aggregator sees only the parameters; see `aggregate_buffers`.
 
     Args:
         arrays: Float or integer arrays by name, including at least one parameter array.
@@ -103,7 +101,7 @@ class GlobalModel:
             if name in self._parameters:
                 new = current.ravel() + update[self._parameters[name]]
             else:
-                new = _medians(np.stack([each[name].ravel() for each in buffers]), weights)
+                new = aggregate_buffers(np.stack([each[name].ravel() for each in buffers]), weights)
             arrays[name] = new.reshape(current.shape).astype(current.dtype)
             if not np.isfinite(arrays[name]).all():
                 return Skipped(f"array {name!r} would not be finite")
@@ -130,13 +128,3 @@ def _check_like(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
     if sent.dtype.kind not in (_FLOATS if current.dtype.kind in _FLOATS else _INTEGERS):
         message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
         raise MessageError(message, code="wrong-type")
-
-
-def _medians(values: NDArray[Any], weights: NDArray[np.int64]) -> NDArray[Any]:
-    """The weighted median of each column; for integers, the lower median."""
-    if values.dtype.kind in _FLOATS and values.size:
-        return np.asarray(aggregate(values, "median", 0, weights=weights))
-    order = np.argsort(values, axis=0)
-    middle = np.argmax(weights[order].cumsum(axis=0) > (weights.sum() - 1) // 2, axis=0)
-    columns = np.arange(values.shape[1])
-    return np.asarray(values[order[middle, columns], columns])

@@ -5,10 +5,10 @@ other devices in the batch.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -73,6 +73,22 @@ class LocalUpdate:
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         """Compute the update of each device, given its state before the round."""
+        if not len(batch.buffers):
+            return self._updates(batch, states)
+
+        def train(row: int) -> tuple[LocalGradient, StateVectors]:
+            stage = self._with_buffers(batch.buffers)  # each device trains its own copy
+            (gradient,), (state,) = stage._updates(batch.select([row]), [states[row]])
+            gradient.buffers = stage.objective.trained_buffers()
+            return gradient, state
+
+        return _train_each(train, len(states), self.objective.threads)
+
+    def _with_buffers(self, buffers: Vector) -> Self:
+        objective = self.objective.with_buffers(buffers)
+        return self if objective is self.objective else replace(self, objective=objective)
+
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         model, full_round = batch.model, batch.full_round
         rows = self._coded_gradients(batch, model)
         return [LocalGradient(model, row, None, full_round) for row in rows], [{}] * len(rows)
@@ -83,6 +99,7 @@ class LocalUpdate:
             type(self) is LocalUpdate
             and self.objective.dimension >= _LARGE
             and self.minibatches.size is None
+            and not len(self.objective.initial_buffers())
             and has_shortcut(type(self.objective), "gradients", "gradients_at")
             and has_shortcut(type(self.coding), "encode", "coordinate_wise")
         ):
@@ -124,15 +141,16 @@ def local_update(
 class _GradientPairs(LocalUpdate):
     """Also computes the gradient of the same samples at the previous model (variance reduction)."""
 
-    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        gradients, _ = result = super().__call__(batch, states)
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        gradients, _ = result = super()._updates(batch, states)
+        previous = self._with_buffers(batch.buffers)  # an old model must not train the buffers
         rows_by_model = defaultdict(list)  # devices with the same last model are computed together
         for row, state in enumerate(states):
             if LAST_MODEL in state and not batch.full_round:
                 rows_by_model[id(state[LAST_MODEL])].append(row)
         for rows in rows_by_model.values():
             part = batch if len(rows) == len(states) else batch.select(rows)
-            vectors = self._coded_gradients(part, states[rows[0]][LAST_MODEL])
+            vectors = previous._coded_gradients(part, states[rows[0]][LAST_MODEL])
             for row, vector in zip(rows, vectors, strict=True):
                 gradients[row].at_last_model = vector
         return result
@@ -183,7 +201,7 @@ class _ModelChanges(_PseudoGradients):
     def optimizer(self) -> Optimizer | None:
         return self.local.optimizer
 
-    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
             own = start_model(self.estimator, batch.model, states[row])
             task = batch.subsets[row], batch.samples_of(row)
@@ -191,8 +209,7 @@ class _ModelChanges(_PseudoGradients):
             state = self.update_objective.optimize(own, *task, states[row], steps)
             return LocalGradient(batch.model, np.subtract(batch.model, own, out=own)), state
 
-        changes, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
-        return list(changes), trained
+        return _train_each(train, len(states), self.objective.threads)
 
 
 class _LazyGradients(LocalUpdate):
@@ -230,6 +247,13 @@ class _LazyVector:
         rows, task = np.arange(len(subsets))[None], self.batch.tasks[[self.row]]
         values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
         return values if self.factor == 1 else self.factor * values
+
+
+def _train_each(
+    train: Callable[[int], tuple[LocalGradient, StateVectors]], count: int, threads: int
+) -> LocalResult:
+    gradients, states = zip(*map_rows(train, count, threads), strict=True)
+    return list(gradients), states
 
 
 def _distinct_subsets(

@@ -10,7 +10,7 @@ from numpy.random import Generator
 
 from comlad.coding import Coding, coded_dtype
 from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
-from comlad.estimators import Estimator
+from comlad.estimators import Estimator, Vector
 from comlad.method._aggregator import RoundAggregator
 from comlad.method._downlink import FullModel
 from comlad.method._local_update import LocalUpdate
@@ -90,6 +90,12 @@ class DeviceMethod:
         """The type of coded vectors, float64 or float32."""
         return coded_dtype(self.coding, self.local.objective.dtype)
 
+    @cached_property
+    def initial_buffers(self) -> Vector:
+        """The objective's initial buffers, in the little-endian type in which buffers are sent."""
+        buffers = self.local.objective.initial_buffers()
+        return buffers.astype(buffers.dtype.newbyteorder("<"), copy=False)
+
     @property
     def rounding(self) -> float:
         """The relative rounding error of a received vector, including that of its encoding."""
@@ -123,6 +129,7 @@ class Method(DeviceMethod):
     Args:
         seed: The seed of the server's random streams.
         trailer_bytes: The number of bytes that hooks append to each reply.
+        robust_buffers: If true, buffers get the median of the replies instead of their mean.
     """
 
     downlink: FullModel
@@ -130,12 +137,18 @@ class Method(DeviceMethod):
     optimizer: ServerOptimizer
     seed: int
     trailer_bytes: int = 0
+    robust_buffers: bool = True
+
+    @property
+    def extra_bytes(self) -> int:
+        """The size of a payload beyond its compressed vector: the trailers and the buffers."""
+        return self.trailer_bytes + self.initial_buffers.nbytes
 
     @cached_property
     def max_payload_bytes(self) -> int:
         """The size of the largest payload that a device may send in any round."""
         sizes = (each.max_bytes(self.width) for each in self.possible_compressors)
-        return max(sizes) + self.trailer_bytes
+        return max(sizes) + self.extra_bytes
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the key of a mask that all devices share, and the keys of per-device masks.

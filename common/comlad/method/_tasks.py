@@ -1,7 +1,7 @@
 """The tasks of several devices in one round, and the minibatches that they draw."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol, cast
 
 import numpy as np
@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from comlad.config import invalid, require
 from comlad.estimators import Vector
-from comlad.problems import FiniteSumObjective, Objective
+from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
 # Positions of samples in a subset: shape (b,), or (K, b) for K local steps.
@@ -72,6 +72,7 @@ class TaskBatch:
         subsets: The d subsets of each task, shape (M, d).
         samples: One minibatch per entry of `subsets`, in row-major order; None for all samples.
         steps: The local steps of each device; None if all devices take all K.
+        buffers: The global buffers of the round, shape (B,); not to be modified.
     """
 
     round: int
@@ -83,6 +84,7 @@ class TaskBatch:
     subsets: NDArray[np.intp]
     samples: Samples | None = None
     steps: Sequence[Steps] | None = None
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
 
     def samples_of(self, row: int) -> Samples | None:
         """The minibatches of one device, one per subset; None for all samples."""

@@ -10,6 +10,7 @@ from comlad.problems._logistic_regression import LogisticRegression
 from comlad.problems._neural_network import NeuralNetwork
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import (
+    NO_BUFFERS,
     ClippingObjective,
     FiniteSumObjective,
     LabelledObjective,
@@ -28,6 +29,7 @@ from comlad.problems._torch import Torch
 from comlad.problems._vision import Vision
 
 __all__ = [
+    "NO_BUFFERS",
     "PROBLEMS",
     "Arrays",
     "ClippingObjective",

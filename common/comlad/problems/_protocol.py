@@ -15,6 +15,9 @@ Vector = NDArray[Any]
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
 
+# The buffers of a model that has none.
+NO_BUFFERS: Vector = np.frombuffer(b"", np.float32)
+
 
 class Objective(Protocol):
     """The functions f_1..f_N on a given dataset.
@@ -40,6 +43,22 @@ class Objective(Protocol):
     def initial(self, rng: Generator) -> Floats:
         """The initial model x_0, shape (Q,)."""
         return np.zeros(self.dimension)
+
+    def initial_buffers(self) -> Vector:
+        """The initial buffers, float32 or float64 with shape (B,); empty by default.
+
+        Buffers are state that training changes without gradients, such as BatchNorm's running
+        statistics. They are not part of x, and are neither compressed nor seen by the aggregator.
+        """
+        return NO_BUFFERS
+
+    def with_buffers(self, buffers: Vector) -> "Objective":
+        """A copy that evaluates, exports and starts to train with these buffers, shape (B,)."""
+        return self
+
+    def trained_buffers(self) -> Vector | None:
+        """The buffers of a `with_buffers` copy after its gradients; None if unchanged."""
+        return None
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
         """The gradient of f_k for each k in `subsets`, as a new array of shape (M, Q).

@@ -5,17 +5,18 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from comlad.errors import RoundError
 from comlad.steps import blocks
 
 
-def model_sha256(model: NDArray[np.float64]) -> str:
-    """The SHA-256 of a model as little-endian float64, to compare runs."""
+def model_sha256(model: NDArray[np.float64], buffers: ArrayLike = ()) -> str:
+    """The SHA-256 of a model and then its buffers as little-endian float64, to compare runs."""
     digest = hashlib.sha256()
     for block in blocks(len(model)):
         digest.update(model[block].astype("<f8", copy=False).data)
+    digest.update(np.asarray(buffers, "<f8").tobytes())
     return digest.hexdigest()
 
 

@@ -63,6 +63,9 @@ class Job(Protocol):
     def initial_model(self) -> Vector:
         """x_0, shape (Q,)."""
 
+    def initial_buffers(self) -> Vector:
+        """The buffers of x_0, shape (B,)."""
+
     def roster(self) -> Roster:
         """Create the roster of a new run."""
 
@@ -71,8 +74,10 @@ class Job(Protocol):
     ) -> Sequence[RoundHook]:
         """Create the hooks, from their saved states if the run is resumed."""
 
-    def evaluate(self, model: Vector, estimates: Estimates | None = None) -> Metrics:
-        """Evaluate a model. This may run in a different thread."""
+    def evaluate(
+        self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
+    ) -> Metrics:
+        """Evaluate a model with its buffers. This may run in a different thread."""
 
     def summarize(
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
@@ -171,9 +176,11 @@ class Session:
         self.failure: RoundError | None = None
         self._job, self.method, self.roster = job, job.method, job.roster()
         if snapshot is None:
-            model = job.initial_model()
-            self.state = ServerState(0, model, sent=self.method.downlink.start(model, {}))
-            self._initial, self.totals = job.evaluate(model), Totals(self.method.device_count)
+            model, buffers = job.initial_model(), job.initial_buffers()
+            sent = self.method.downlink.start(model, {})
+            self.state = ServerState(0, model, sent=sent, buffers=buffers)
+            self._initial = job.evaluate(model, buffers=buffers)
+            self.totals = Totals(self.method.device_count)
         else:
             self.state = snapshot.server_state(self.method)
             self._initial, self.totals = snapshot.summary["initial"], snapshot.totals()
@@ -185,7 +192,7 @@ class Session:
         self.is_resumable = True  # false once the model has diverged
         # After the last round in the totals, and after the last round that has a record.
         self._recorded = self._latest = self._capture(self.state)
-        self._evaluated: Vector | None = None  # the model whose metrics are pending
+        self._evaluated: ServerState | None = None  # the model whose metrics are pending
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
         self.plans: Mapping[int, RoundPlan] = {}
 
@@ -203,9 +210,14 @@ class Session:
         """The model after the last recorded round, which the summary describes."""
         return self._recorded.state.model
 
+    @property
+    def recorded_buffers(self) -> Vector:
+        """The buffers of `recorded_model`."""
+        return self._recorded.state.buffers
+
     def replace_job(self, job: Job) -> None:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
-        self._job, self._initial = job, job.evaluate(self.state.model)
+        self._job, self._initial = job, job.evaluate(self.state.model, buffers=self.state.buffers)
 
     def open_round(self, connected: Collection[int] | None = None) -> OpenRound:
         """Plan the next round, drawing its participants from the connected devices."""
@@ -283,9 +295,10 @@ class Session:
 
         The record with its result must be added before the next call.
         """
-        self._evaluated = closed.state.model
-        estimates = self._job.evaluation.estimates(closed.opened.plan, closed.state)
-        return partial(self._job.evaluate, self._evaluated, estimates)
+        state = closed.state
+        self._evaluated = ServerState(state.round, state.model, buffers=state.buffers)
+        estimates = self._job.evaluation.estimates(closed.opened.plan, state)
+        return partial(self._job.evaluate, state.model, estimates, state.buffers)
 
     def add(self, record: RoundRecord) -> None:
         """Add the next round's complete record to the totals.
@@ -298,7 +311,7 @@ class Session:
             self._recorded = self._latest
         if record.metrics.get("loss", 0.0) is None:
             assert evaluated is not None
-            self.state, self.is_resumable = ServerState(record.round + 1, evaluated), False
+            self.state, self.is_resumable = evaluated, False
             self._recorded = self._capture(self.state)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")

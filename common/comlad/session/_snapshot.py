@@ -21,6 +21,7 @@ from comlad.engine import (
 )
 from comlad.errors import ConfigError
 from comlad.method import Method, SentModel
+from comlad.problems import NO_BUFFERS
 from comlad.runs import Totals
 
 _Arrays = Mapping[str, NDArray[Any]]
@@ -32,12 +33,13 @@ class Snapshot:
 
     Args:
         round: t, the number of closed rounds.
-        arrays: Arrays by path: "model", "aggregate", "last_accepted" (rows of device id, next round
-            and checksum), "samples" (rows of device id and count), "STAGE/NAME" for the aggregator,
-            step and downlink, "estimators/DEVICE/NAME", "hooks/HOOK/NAME", "cache/DEVICE/FIELD"
-            with the fields of `CachedUpdate`, and "rejected" (see `UpdateCache`). In-process runs
-            add "devices/DEVICE/FIELD/NAME" with the fields of `DeviceState`, and "busy/ROUND/NAME"
-            for the plans that busy devices were sent. A simulated clock adds "delta_base".
+        arrays: Arrays by path: "model", "buffers", "aggregate", "last_accepted" (rows of device id,
+            next round and checksum), "samples" (rows of device id and count), "STAGE/NAME" for the
+            aggregator, step and downlink, "estimators/DEVICE/NAME", "hooks/HOOK/NAME",
+            "cache/DEVICE/FIELD" with the fields of `CachedUpdate`, and "rejected" (see
+            `UpdateCache`). In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of
+            `DeviceState`, and "busy/ROUND/NAME" for the plans that busy devices were sent. A
+            simulated clock adds "delta_base".
         summary: JSON values: the "initial" metrics, the "totals", the values of the "hooks", and
             the state of a simulated "clock".
     """
@@ -59,6 +61,7 @@ class Snapshot:
         accepted = [(device, *reply) for device, reply in state.last_accepted.items()]
         tree = {
             "model": state.model,
+            "buffers": state.buffers if len(state.buffers) else None,
             "aggregate": state.aggregate,
             "aggregator": state.aggregator_state,
             "step": state.step_state,
@@ -85,9 +88,15 @@ class Snapshot:
         if model is None or found != expected:
             message = f"the saved model is {found}, but the experiment's model is {expected}"
             raise ConfigError(message, code="mismatch")
+        buffers, count = self.arrays.get("buffers", NO_BUFFERS), len(method.initial_buffers)
+        if len(buffers) != count:
+            message = f"the saved model has {len(buffers)} buffer values instead of {count}"
+            raise ConfigError(message, code="mismatch")
         rows, estimators = self.arrays["last_accepted"].tolist(), self._groups("estimators")
         updates = {
-            int(device): CachedUpdate(int(each["round"][0]), each["values"], each.get("indices"))
+            int(device): CachedUpdate(
+                int(each["round"][0]), each["values"], each.get("indices"), each.get("buffers")
+            )
             for device, each in self._groups("cache").items()
         }
         return ServerState(
@@ -100,6 +109,7 @@ class Snapshot:
             step_state=self._under("step"),
             sent=method.downlink.start(model, self._under("downlink")),
             cache=UpdateCache(updates, frozenset(map(int, self.arrays.get("rejected", ())))),
+            buffers=buffers,
         )
 
     def with_transit(
@@ -110,6 +120,7 @@ class Snapshot:
             round: {
                 "devices": np.array([device for device in busy if busy[device] == round]),
                 "model": plan.model,
+                "buffers": plan.buffers if len(plan.buffers) else None,
                 "permutation": plan.permutation,
                 "full_round": np.array([int(plan.full_round)]),
             }
@@ -142,6 +153,7 @@ class Snapshot:
             plans[plan.round] = replace(
                 plan,
                 model=saved["model"],
+                buffers=saved.get("buffers", NO_BUFFERS),
                 permutation=saved.get("permutation"),
                 full_round=bool(saved["full_round"][0]),
             )

@@ -213,12 +213,13 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
         full_round=plan.full_round,
         max_staleness=plan.max_staleness,
         model_id=0 if plan.sent is None else plan.sent.id,
+        buffers=plan.buffers.tobytes(),
     )
     # Even with fixed tasks, audits change the permutation when they exclude a device.
     order = plan.permutation
     if order is not None and not (plan.omits_identity and (order[1:] > order[:-1]).all()):
         message.permutation = order.astype(index_type(len(plan.tasks))).tobytes()
-    return message, len(plan.common_mask_key) + len(message.permutation)
+    return message, len(plan.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
 
 
 def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:

@@ -23,8 +23,8 @@ logger = logging.getLogger(__name__)
 
 # A stream is identified by the ids of its devices, and a device's position there is its slot.
 _Stream = tuple[int, ...]
-# A Reply, and the slot, values, indices and steps of each part.
-_Parsed = tuple[pb.Reply, list[tuple[int, Buffer, bytes, int]]]
+# A Reply, and the slot, values, indices, steps and buffers of each part.
+_Parsed = tuple[pb.Reply, list[tuple[int, Buffer, bytes, int, bytes]]]
 
 # From this many bytes per device, locating the values is faster than copying them.
 _LONG_BYTES = 2**17
@@ -48,8 +48,8 @@ class Inbox:
                 return []
             reply, parts = parsed
             sizes = [
-                part_size(slot, len(values), len(indices), steps)
-                for slot, values, indices, steps in parts
+                part_size(slot, len(values), len(indices), steps, len(buffers))
+                for slot, values, indices, steps, buffers in parts
                 if slot < len(stream)  # any other slot is stray
             ]
             self._check_plan(stream, reply)
@@ -59,8 +59,8 @@ class Inbox:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
         del reply, parsed  # free the parsed copy of a large update
         own = [part for part in parts if part[0] < len(stream)]
-        replies = [(stream[slot], values, indices) for slot, values, indices, _ in own]
-        failed = self.replies.accept_all(replies, [part[3] for part in own])
+        replies = [(stream[slot], values, indices) for slot, values, indices, *_ in own]
+        failed = self.replies.accept_all(replies, [p[3] for p in own], [p[4] for p in own])
         rejections = [self._reject(stream, own[i][0], error) for i, error in failed.items()]
         for slot, *_ in parts:
             if slot >= len(stream):
@@ -80,7 +80,9 @@ class Inbox:
             may_view = is_first and len(data) >= _LONG_BYTES * len(stream)
             if may_view and (viewed := view_reply(data, len(stream))) is not None:
                 pairs = zip(viewed[0].parts, viewed[1], strict=True)
-                return viewed[0], [(p.slot, values, p.indices, p.steps) for p, values in pairs]
+                return viewed[0], [
+                    (p.slot, values, p.indices, p.steps, p.buffers) for p, values in pairs
+                ]
         request = parse_request(data, bound)
         if request.HasField("chunk") and not is_joined:
             return self._join(stream, request.chunk, bound)
@@ -92,7 +94,7 @@ class Inbox:
             reason = f"the Reply has {count} parts, but must have at most {len(stream)}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
         reply = request.reply
-        return reply, [(part.slot, part.values, part.indices, part.steps) for part in reply.parts]
+        return reply, [(p.slot, p.values, p.indices, p.steps, p.buffers) for p in reply.parts]
 
     def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         plan_id = self.replies.plan_of(*stream).plan_id
@@ -158,8 +160,11 @@ class Inbox:
         """
         method, senders = self.replies.method, list[tuple[_Stream, int]]()
         limit = min(each.max_bytes(method.width) for each in method.possible_compressors)
-        limit += method.trailer_bytes
-        sizes = [p and (len(p.value_bytes), len(p.index_bytes), p.steps) for p in payloads]
+        limit += method.extra_bytes
+        sizes = [
+            p and (len(p.value_bytes), len(p.index_bytes), p.steps, len(p.buffers))
+            for p in payloads
+        ]
         # The size of a message also depends on the number of its round.
         rounds = map(self.replies.cohort.round_of, range(len(sizes)))
         keys = [*zip(sizes, rounds, strict=True)] if self.replies.cohort.late else sizes
@@ -179,8 +184,8 @@ class Inbox:
             senders += product(alike, [part.slot for part in parts])
         sent = {i: p for stream, slot in senders if (p := payloads[i := stream[slot]])}
         replies = [(device, p.value_bytes, p.index_bytes) for device, p in sent.items()]
-        steps = [payload.steps for payload in sent.values()]
-        for position, error in self.replies.accept_all(replies, steps).items():
+        steps, buffers = [p.steps for p in sent.values()], [p.buffers for p in sent.values()]
+        for position, error in self.replies.accept_all(replies, steps, buffers).items():
             self._reject(*senders[position], error)
 
     def _messages(

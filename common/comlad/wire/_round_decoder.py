@@ -8,9 +8,10 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.compression import decode_indices, mask_scope
-from comlad.engine import Assignment, LastAccepted
+from comlad.engine import Assignment, LastAccepted, read_buffers
 from comlad.errors import MessageError
 from comlad.method import MASK_KEY_BYTES, split_keys
+from comlad.problems import NO_BUFFERS
 from comlad.process.memory import patched
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
@@ -39,12 +40,17 @@ class RoundDecoder:
         welcome: The Welcome of the stream.
         dtype: The dtype of the problem's gradients, to which models are converted.
         copy: The device's copy of the model, in a run with [downlink] bits.
+        buffers: The `initial_buffers` of the method.
     """
 
     def __init__(
-        self, welcome: Welcome, dtype: DTypeLike = np.float64, copy: ModelCopy | None = None
+        self,
+        welcome: Welcome,
+        dtype: DTypeLike = np.float64,
+        copy: ModelCopy | None = None,
+        buffers: _Model = NO_BUFFERS,
     ) -> None:
-        self._copy = copy
+        self._copy, self._buffers = copy, buffers
         self._dimension, self._dtype = welcome.dimension, np.dtype(dtype)
         self._device_count, self._devices = welcome.device_count, len(welcome.devices)
         self._identity = np.arange(welcome.device_count)
@@ -69,7 +75,8 @@ class RoundDecoder:
         """The maximum size in bytes of a message with a Round."""
         # Each device may be sent a slot, N subsets, a task, a mask key and its last accepted reply.
         own = 4 * self._device_count + 45
-        return 8 * self._dimension + 4 * self._device_count + self._devices * own + 256
+        model = 8 * self._dimension + self._buffers.nbytes
+        return model + 4 * self._device_count + self._devices * own + 256
 
     @property
     def incomplete(self) -> Resume | None:
@@ -177,6 +184,7 @@ class RoundDecoder:
             self._decode_last_accepted(message, devices) if self._has_state else None,
             tuple(slots) or None,
             max_staleness=message.max_staleness,
+            buffers=read_buffers(message.buffers, self._buffers),
         )
 
     def _check_slots(self, slots: Sequence[int]) -> None:

@@ -68,8 +68,9 @@ def encode_reply(
             part += field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values
         if indices:
             part += field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices
-        if payload.steps:
-            part.append(pb.DevicePart(steps=payload.steps).SerializeToString())
+        if payload.steps or payload.buffers:
+            rest = pb.DevicePart(steps=payload.steps, buffers=payload.buffers)
+            part.append(rest.SerializeToString())
         pieces += as_field(pb.Reply.PARTS_FIELD_NUMBER, part)
     return as_field(pb.TrainRequest.REPLY_FIELD_NUMBER, pieces)
 
@@ -114,7 +115,7 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
         head, parts = split_field(body, pb.Reply.PARTS_FIELD_NUMBER, devices + 2)
         reply = pb.Reply.FromString(head)
         for part in parts:
-            rest, (own,) = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, 4)
+            rest, (own,) = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, 5)
             reply.parts.add().MergeFromString(rest)
             values.append(own)
     except (ValueError, DecodeError):
@@ -123,17 +124,20 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
 
 
 @lru_cache(maxsize=2**10)  # most replies of a run have the same few sizes
-def part_size(slot: int, values: int, indices: int, steps: int = 0) -> MessagePart:
-    """The size of a device's part of a reply, from the number of bytes of values and indices."""
+def part_size(
+    slot: int, values: int, indices: int, steps: int = 0, buffers: int = 0
+) -> MessagePart:
+    """The size of a device's part of a reply, from the sizes of its fields in bytes."""
     # Each field has a one-byte tag and a varint, which is either its value or its length.
-    heads = sum([len(field_head(1, n)) for n in (slot, values, indices, steps) if n])
-    return MessagePart(slot, values + indices, heads + values + indices)
+    heads = sum([len(field_head(1, n)) for n in (slot, values, indices, steps, buffers) if n])
+    payload = values + indices + buffers
+    return MessagePart(slot, payload, heads + payload)
 
 
 def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
     """The maximum size in bytes of these devices' reply in this round."""
     width, compressors = replies.method.width, replies.compressors
-    more = _FRAMING + replies.method.trailer_bytes
+    more = _FRAMING + replies.method.extra_bytes
     return sum([compressors[device].max_bytes(width) + more for device in devices]) + _FRAMING
 
 

@@ -30,6 +30,7 @@ class FinishedRun:
     Attributes:
         metrics: The final metrics by name, such as "loss" and "accuracy"; NaN if not finite.
         model: The final model, shape (Q,); float64, or float32 for a neural network.
+        buffers: Its buffers, such as BatchNorm statistics, shape (B,); empty if it has none.
         summary: The contents of summary.json.
     """
 
@@ -42,6 +43,8 @@ class FinishedRun:
             for name, value in reader.totals.metrics.items()
         }
         self.model: NDArray[np.float64] = np.load(directory / "model.npy")
+        saved = directory / "buffers.npy"
+        self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self.summary: dict[str, Any] = reader.ended()
 
     @cached_property

@@ -109,6 +109,8 @@ def read_variant(
 @np.errstate(over="ignore", invalid="ignore")
 def run_fedbuff(prepared: Prepared, settings: FedBuff) -> RunResult:
     """Train with FedBuff. The run fails if it diverges, or if all devices stop replying."""
+    if len(prepared.method.initial_buffers):
+        raise ConfigError("[fedbuff] does not support BatchNorm; use GroupNorm", code="conflict")
     experiment, size, model = prepared.experiment, settings.buffer, prepared.initial_model()
     devices, state, skipped, failure = _Devices(prepared), ServerState(0, model), 0, None
     points = [(0, prepared.evaluate(model), 0, 0.0, 0)]
