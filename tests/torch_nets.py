@@ -60,6 +60,34 @@ def batch_norm_without_statistics() -> nn.Module:
     return nn.Sequential(norm, nn.Flatten(), nn.Linear(64, 3))
 
 
+def lazy_batch_norm() -> nn.Module:
+    return nn.Sequential(nn.LazyBatchNorm2d(), nn.Flatten(), nn.Linear(64, 3))
+
+
+def deep_batch_norm() -> nn.Module:
+    convolution = nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten()
+    return nn.Sequential(
+        *convolution, nn.Linear(144, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10)
+    )
+
+
+def group_norm() -> nn.Module:
+    return nn.Sequential(nn.GroupNorm(1, 1), nn.Flatten(), nn.Linear(64, 10))
+
+
+def centers_batches() -> nn.Module:
+    module = linear()
+    module.register_forward_pre_hook(lambda _, inputs: inputs[0] - inputs[0].mean(0))
+    return module
+
+
+def counts_all_batches() -> nn.Module:
+    module = linear()
+    module.register_buffer("batches", torch.zeros(()))
+    module.register_forward_hook(lambda own, *_: setattr(own, "batches", own.batches + 1))
+    return module
+
+
 def spectral_norm() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.utils.parametrizations.spectral_norm(nn.Linear(64, 3)))
 
@@ -108,7 +136,7 @@ def failing_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 
 def mixes_samples() -> nn.Module:
     module = linear()
-    module.register_forward_pre_hook(lambda _, inputs: inputs[0] + inputs[0].sum(0))
+    module.register_forward_pre_hook(lambda own, x: x[0] + x[0].sum(0) * own.training)
     return module
 
 

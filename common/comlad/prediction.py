@@ -85,7 +85,7 @@ class Model:
     def predict(self, samples: Any) -> Prediction:
         """Predict labels for raw samples, which must have the same units as the training data.
 
-        Logs a warning if the units seem to differ, or if samples affect each other's predictions.
+        Logs a warning if the units seem to differ.
 
         Args:
             samples: Any source that the key `data` accepts, such as a .csv file; a DataFrame; or an
@@ -105,7 +105,7 @@ class Model:
                 unscored = str(error)
         arrays = self.problem.encoded(encoding, features, known)
         outputs = self._outputs(arrays["features"])
-        for warning in self._warnings(features, arrays["features"], outputs):
+        for warning in self._warnings(features, arrays["features"]):
             logger.warning("%s", warning)
         metrics = scores(outputs, arrays["labels"], encoding) if not unscored else {}
         if encoding.classes is None:
@@ -164,10 +164,8 @@ class Model:
             raise ConfigError("the run diverged, so the outputs are not finite", code="diverged")
         return outputs
 
-    def _warnings(
-        self, features: NDArray[Any], inputs: NDArray[Any], outputs: NDArray[Any]
-    ) -> Iterator[str]:
-        """Warn about the raw `features`, their encoded form `inputs`, and the model's `outputs`."""
+    def _warnings(self, features: NDArray[Any], inputs: NDArray[Any]) -> Iterator[str]:
+        """Warn about the raw `features` and their encoded form `inputs`."""
         if far := far_columns(self.encoding, features):
             yield f"{far}: the values are far outside the training range; check the units"
         if self.largest:
@@ -177,12 +175,6 @@ class Model:
                     f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
                     "use the same range (only uint8 images are divided by 255)"
                 )
-        alone = self._outputs(inputs[[0, 0]])[0]
-        if not np.allclose(alone, outputs[0], rtol=0.01, atol=0.01):
-            yield (
-                "predictions depend on the other samples in the batch, as with BatchNorm; pass "
-                "a large, shuffled batch, or train with GroupNorm"
-            )
 
     def _read(self, samples: Any) -> tuple[str, Samples]:
         """Return a name for error messages, and the samples."""

@@ -35,7 +35,7 @@ def text():
     return Text(10, 2)
 
 def normalised():
-    return nn.Sequential(nn.BatchNorm1d(2, track_running_stats=False), nn.Linear(2, 2))
+    return nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 2))
 """
 
 

@@ -13,7 +13,6 @@ from expected_errors import raises
 from own_tables import patients, run_on
 
 from comlad.datasets import SampleData
-from comlad.errors import ConfigError
 from comlad.prediction import load_model
 from comlad.problems import PROBLEMS
 from comlad_lab.cli import main as comlad
@@ -218,22 +217,6 @@ def test_warns_of_another_range_of_pixels(
     for count, dtype in enumerate(types):
         load_model("out").predict(images.astype(dtype))
         assert caplog.text.count("uint8") == count
-
-
-@pytest.mark.torch
-def test_warns_if_samples_affect_each_other(caplog: pytest.LogCaptureFixture) -> None:
-    Path("net.py").write_text(
-        "from torch.nn import BatchNorm1d, Linear, Sequential\n"
-        "def net(): return Sequential(BatchNorm1d(3, track_running_stats=False), Linear(3, 2))"
-    )
-    trained(MLP | {"model": "./net.py:net"})
-    model, table = load_model("out"), pd.read_csv("held-out.csv")
-
-    model.predict(table)
-
-    assert "BatchNorm" in caplog.text
-    with pytest.raises(ConfigError, check=lambda error: error.code == "failed"):
-        model.predict(table[:1])
 
 
 @pytest.mark.parametrize(

@@ -217,7 +217,7 @@ _SIMULATE = 'set privacy.mode = "simulated"'
 _SYNCHRONOUS = "set devices.max_staleness = 0"
 _WITH_BUDGET = f"{_SYNCHRONOUS} (with local steps, local.budget_s keeps slow devices on time)"
 _USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
-_NO_BUFFERS = "replace BatchNorm with GroupNorm"
+_GROUP_NORM = "use GroupNorm"
 
 CONFLICTS = (
     Conflict(_AUDIT, _PRIVACY, "the server cannot recompute secret noise", "remove [audit]"),
@@ -245,8 +245,14 @@ CONFLICTS = (
         f'set problem.kind = "softmax-regression" (supported: {", ".join(PRIVATE_PROBLEMS)})',
         _NOT_YET,
     ),
-    Conflict(_BUFFERS, _PRIVACY, "the buffers would reveal the data without noise", _NO_BUFFERS),
-    Conflict(_BUFFERS, _AUDIT, "audits do not recompute buffers", _NO_BUFFERS, _NOT_YET),
+    Conflict(_BUFFERS, _PRIVACY, "the buffers would reveal the data without noise", _GROUP_NORM),
+    Conflict(
+        _BUFFERS,
+        _AUDIT,
+        "audits do not recompute buffers",
+        f'{_GROUP_NORM}, or in a vision model set problem.batch_norm = "frozen"',
+        _NOT_YET,
+    ),
     Conflict(_OMNISCIENT, _PROTECTED, "the attacker cannot recompute secret noise", _SIMULATE),
     Conflict(
         _REDRAW,

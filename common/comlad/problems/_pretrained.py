@@ -85,6 +85,11 @@ class Pretrained(NeuralNetwork):
             raise ConfigError(message, key="revision", code="conflict")
 
     @property
+    def trains_batch_norm(self) -> bool:
+        """False if BatchNorm layers use their pretrained statistics even in training."""
+        return False
+
+    @property
     def directories(self) -> list[Path]:
         """The local model and tokenizer directories, which devices need copies of."""
         return [Path(name) for name in self._names.values() if is_directory(name)]

@@ -1,6 +1,7 @@
 """The problem kind "vision": fine-tune a pretrained image classifier."""
 
 from dataclasses import dataclass
+from typing import Literal
 
 from comlad.config import require
 from comlad.datasets import Data, Samples, data_error
@@ -15,22 +16,29 @@ class Vision(Pretrained):
 
     f_k(x) is the mean cross-entropy of subset k. The classification head is replaced if it has the
     wrong number of classes, and is trained even with `lora`. Pixels must be uint8 or in [0, 1].
-    Images are resized without cropping, and normalized as the model expects. BatchNorm layers keep
-    their pretrained statistics. See fine-tuning.md for an example.
+    Images are resized without cropping, and normalized as the model expects. See fine-tuning.md
+    for an example.
 
     Args:
         model: A model name on the Hugging Face Hub, such as "timm/resnet18.a1_in1k"; a directory;
             or FILE.py:FUNCTION, which returns a transformers or timm model.
         image_size: The height and width that images are resized to (default: the model's own).
+        batch_norm: "train" updates BatchNorm's running statistics; "frozen" keeps the pretrained
+            ones, also for training batches (default: "frozen" with `lora`, otherwise "train").
     """
 
     model: str = "facebook/dinov2-small"
     image_size: int | None = None
+    batch_norm: Literal["train", "frozen"] | None = None
 
     def __post_init__(self) -> None:
         Pretrained.__post_init__(self)
         valid = self.image_size is None or 1 <= self.image_size <= 4096
         require(valid, "image_size", self.image_size, "must be from 1 to 4096 pixels")
+
+    @property
+    def trains_batch_norm(self) -> bool:
+        return self.batch_norm == "train" if self.batch_norm else self.lora is None
 
     def read_source(self, source: str) -> Samples:
         samples = Pretrained.read_source(self, source)

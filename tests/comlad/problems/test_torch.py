@@ -153,7 +153,7 @@ class TestModule:
         assert start(first).tobytes() == start(second).tobytes() != start(first, 1).tobytes()
         assert torch.equal(torch.get_rng_state(), before)
 
-    @pytest.mark.parametrize("model", [*MODELS, "lazy", "batch_norm_without_statistics"])
+    @pytest.mark.parametrize("model", [*MODELS, "lazy", "batch_norm", "spectral_norm"])
     def test_state_can_be_loaded(self, model: str) -> None:
         import torch
         import torch_nets
@@ -224,8 +224,9 @@ class TestModule:
 @pytest.mark.parametrize(
     ("model", "code", "fact"),
     [
-        ("batch_norm", "conflict", "BatchNorm2d"),
-        ("spectral_norm", "conflict", "buffer"),
+        ("batch_norm_without_statistics", "conflict", "remove track_running_stats=False"),
+        ("centers_batches", "conflict", "mixes the samples of a batch in evaluation mode"),
+        ("counts_all_batches", "conflict", "changes its buffer batches"),
         ("two_outputs", "mismatch", "(2, 2)"),
         ("returns_tuple", "mismatch", "tuple"),
         ("large_images", "failed", "(2, 1, 8, 8) (mat1 and mat2 shapes"),

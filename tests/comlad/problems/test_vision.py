@@ -1,6 +1,7 @@
 """Vision models: their own libraries load the results, and compute the same logits."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,9 @@ from cluster import PATIENCE_S
 from expected_errors import raises
 from parity import compare_engines, run_simulated
 
-from comlad.experiment import prepare, read_experiment, with_device_data
+from comlad.audit import Audit
+from comlad.errors import ConfigError
+from comlad.experiment import prepare, read_experiment, read_start_buffers, with_device_data
 from comlad.prediction import load_model
 
 FILE = Path(__file__).parents[2] / "tiny_models.py"
@@ -45,7 +48,8 @@ def prepared(model: str, **keys: Any) -> Any:
 def trained_logits(model: str, **keys: Any) -> Any:
     run = prepared(model, **keys)
     run_simulated(run, Path("out"))
-    logits = run.objective.outputs(np.load("out/model.npy"), IMAGES)
+    buffers = read_start_buffers("out", run.method.initial_buffers)
+    logits = run.objective.with_buffers(buffers).outputs(np.load("out/model.npy"), IMAGES)
     return pytest.approx(logits, abs=0.02 * float(abs(logits).max()))  # Pillow rounds to bytes
 
 
@@ -83,6 +87,27 @@ class TestTransformers:
         for name in before:
             assert np.array_equal(before[name], after[name]) == ("normalization" in name)
         assert after["classifier.1.bias"].tolist() == np.load("out/model.npy")[-3:].tolist()
+
+    @pytest.mark.parametrize(
+        ("keys", "batches"),
+        [({}, 3), ({"batch_norm": "frozen"}, 0), (LORA | {"batch_norm": "train"}, 3)],
+    )
+    def test_batch_norm_trains_unless_it_is_frozen(
+        self, keys: dict[str, Any], batches: int
+    ) -> None:
+        from safetensors.numpy import load_file
+
+        assert trained_logits("resnet", **keys) == logits_of_transformers()
+
+        before, after = (load_file(f"{x}/model.safetensors") for x in ("resnet", "out/fine-tuned"))
+        assert {int(after[x] - before[x]) for x in before if "num_batches" in x} == {batches}
+        assert {(after[x] != before[x]).any() for x in before if "running" in x} == {batches > 0}
+
+    def test_frozen_batch_norm_can_be_audited(self) -> None:
+        with pytest.raises(ConfigError, match='batch_norm = "frozen"'):
+            prepare(replace(prepared("resnet").experiment, audit=Audit()))
+
+        assert prepare(replace(prepared("resnet", batch_norm="frozen").experiment, audit=Audit()))
 
     def test_loopback_gives_the_results_of_the_simulation(self, tmp_path: Path) -> None:
         run = prepared("resnet", data="devices", test="0.npz", **LORA)

@@ -79,7 +79,7 @@ class ImageObjective(LabelObjective):
         super().__init__(data, problem, "cross-entropy")
 
     def export(self, model: Vector, directory: Path) -> bool:
-        with self._network.replica(self._network.values(model), training=False) as replica:
+        with self._evaluating(model) as replica:
             # An adapter alone would not tell `from_pretrained` the size of the new head.
             module = without_adapters(deepcopy(replica.module))
         steps: _Preprocessing = module.comlad_preprocessing

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Self
 
@@ -189,6 +190,22 @@ class LabelObjective(TorchObjective):
         if not valid:
             reason = f"returned {loss}; expected a scalar tensor that depends on the outputs"
             raise setting_error("loss", self._loss_name, reason, "wrong-type")
+        if shape[:1] == (2,):
+            self._check_independence(module, targets.numpy())
+
+    def _check_independence(self, module: Any, labels: NDArray[Any]) -> None:
+        """Raise ConfigError if a sample's output in evaluation mode depends on its batch."""
+        features, outputs = np.zeros_like(self.features[[0, 0]]), []
+        for other in (0, 1):  # synthetic, so that all hosts agree; the module may reject them
+            features[0] = other * (255 if features.dtype == np.uint8 else 1)
+            with torch.no_grad(), torch.random.fork_rng([]), suppress(Exception):
+                outputs.append(self._forward(module, features, labels, "cpu").outputs[1])
+        if len(outputs) == 2 and not torch.allclose(*outputs, atol=1e-6, equal_nan=True):
+            reason = (
+                "mixes the samples of a batch in evaluation mode, so its metrics would depend on "
+                "the order of the data; use batch statistics only in training mode"
+            )
+            raise setting_error("model", self._problem.model, reason, "conflict")
 
 
 def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:

@@ -17,6 +17,7 @@ from comlad.errors import ConfigError
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
+from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.process.allocator import MAX_KEPT_BYTES
 from comlad.process.threads import fork_safe_pool, use_torch_threads
 
@@ -52,7 +53,7 @@ class FlatModule:
     """A pool of replicas of a module, whose trainable parameters come from a flat vector.
 
     Frozen parameters and buffers are initialized from seed 0, so they are equal in all processes.
-    They keep their dtypes and are shared by all replicas.
+    They keep their dtypes and are shared by all replicas, except for buffers that training changes.
 
     Args:
         problem: The network's settings.
@@ -63,6 +64,7 @@ class FlatModule:
 
     Attributes:
         dimension: Q, the number of trainable parameters.
+        buffers: The buffers that training changes.
         draws: Maps the training flag to whether the module uses random numbers, as dropout does.
         output_shape: The shape of the outputs for the example batch.
         activations: The total number of layer outputs for the example batch.
@@ -83,7 +85,7 @@ class FlatModule:
         self.activations = 0
         module = run_seeded(0, self.device, partial(self._inspect, check))
         self.has_half_precision = any(x.dtype.itemsize < 4 for x in module.parameters())
-        for warning in _warnings(module):
+        for warning in _warnings(module, self.buffers):
             logger.warning("%s: %s", self._name, warning)
         parameters = _trainable(module)
         self._shapes = [tuple(parameter.shape) for parameter in parameters]
@@ -112,45 +114,43 @@ class FlatModule:
         return values
 
     @contextmanager
-    def replica(self, values: Tensors, *, training: bool) -> Iterator[Replica]:
-        """Borrow a replica with these parameter values for exclusive use."""
+    def replica(
+        self, values: Tensors, *, training: bool, buffers: Vector | None = None
+    ) -> Iterator[Replica]:
+        """Borrow a replica with these parameters and buffers (default: the initial buffers)."""
         try:
             replica = self._idle.pop()
         except IndexError:
-            tensors = *self._template.parameters(), *self._template.buffers()
+            fixed = [x for k, x in self._template.named_buffers() if k not in self.buffers.names]
+            tensors = *self._template.parameters(), *fixed
             module = deepcopy(self._template, {id(x): x for x in tensors if not x.requires_grad})
             replica = Replica(module, _trainable(module))
         if replica.training != training:
             self._set_mode(replica.module, training)
             replica.training = training
         _set_values(replica.parameters, values)
+        self.buffers.write(replica.module, self.buffers.initial if buffers is None else buffers)
         try:
             yield replica
         finally:
             _set_values(replica.parameters, self._no_values)
             self._idle.append(replica)
 
-    def state(self, model: Vector) -> dict[str, NDArray[Any]]:
+    def state(self, model: Vector, buffers: Vector | None) -> dict[str, NDArray[Any]]:
         """The arrays of `state_dict()`, including frozen parameters and buffers."""
-        with self.replica(self.values(model), training=False) as replica:
+        with self.replica(self.values(model), training=False, buffers=buffers) as replica:
             state = replica.module.state_dict()
         return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
 
-    def _initialize(self) -> tuple[Any, Forward]:
-        """Build a module on the CPU, and run its first forward pass."""
+    def _initialize(self) -> tuple[Any, Snapshot, Forward]:
+        """Build a module on the CPU, record its buffers, and run its first forward pass."""
         module = new_module(self._name, self._build).cpu()
         types = {x.dtype for x in (*module.parameters(), *module.buffers())}
         # Small gradients become 0 in float16.
         if torch.float64 in types or any(x.dtype == torch.float16 for x in _trainable(module)):
             module.float()
         self._set_mode(module, True)
-        for name, part in module.named_modules():
-            if part.training and getattr(part, "track_running_stats", False):
-                layer = f"{type(part).__name__} layer {name!r}"
-                fix = "use GroupNorm, or set track_running_stats=False"
-                reason = f"keeps running statistics in its {layer}, which devices do not share"
-                raise setting_error("model", self._name, f"{reason}; {fix}", "conflict")
-        return module, self._trial(module)
+        return module, snapshot(module), self._trial(module)
 
     def _set_mode(self, module: Any, training: bool) -> None:
         if not isinstance(self._problem, Pretrained):
@@ -159,7 +159,7 @@ class FlatModule:
         module.train(training and self._problem.dropout)
         for part in module.modules():
             if getattr(part, "track_running_stats", False):
-                part.eval()
+                part.training = training and self._problem.trains_batch_norm
 
     def _inspect(self, check: Callable[[Any, Forward], Any]) -> Any:
         """Build and test a module, record its properties, and return it in evaluation mode."""
@@ -167,8 +167,8 @@ class FlatModule:
         def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
             self.activations += outputs.numel() if torch.is_tensor(outputs) else 0
 
-        module, example = self._initialize()
-        buffers = _buffers(module)
+        module, new, example = self._initialize()
+        trials = [snapshot(module)]
         layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
         hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
         # Run the last passes without gradients: deepcopy fails on cached tensors that have them.
@@ -180,10 +180,8 @@ class FlatModule:
                 self.draws[training] = not torch.equal(state, torch.get_rng_state())
                 while hooks:
                     hooks.pop().remove()
-        for name, value in _buffers(module).items():
-            if name not in buffers or not torch.equal(value, buffers[name]):
-                reason = f"changes its buffer {name} during training, but devices share no buffers"
-                raise setting_error("model", self._name, reason, "conflict")
+                trials.append(snapshot(module))
+        self.buffers = FlatBuffers(self._name, module, new, trials)
         if not _trainable(module):
             raise setting_error("model", self._name, "has no trainable parameters", "missing")
         self.traits = check(module, example)
@@ -192,13 +190,13 @@ class FlatModule:
         return module.to(self.device)
 
 
-def _warnings(module: Any) -> Iterator[str]:
+def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
     is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     if is_old and any(x.is_cpu and x.dtype == torch.bfloat16 for x in module.parameters()):
         yield 'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"'
     variances = [x for name, x in module.named_buffers() if name.endswith("running_var")]
-    if variances and all(bool((x == 1).all()) for x in variances):
-        yield "BatchNorm statistics are untrained and frozen; use a pretrained model or GroupNorm"
+    if variances and not trained.names and all(bool((x == 1).all()) for x in variances):
+        yield "BatchNorm statistics are untrained and frozen; use a pretrained model or train them"
 
 
 @lru_cache(16)
@@ -276,7 +274,3 @@ def _trainable(module: Any) -> Tensors:
 def _set_values(parameters: Tensors, values: Tensors) -> None:
     for parameter, value in zip(parameters, values, strict=True):
         parameter.data = value
-
-
-def _buffers(module: Any) -> dict[str, Any]:
-    return {name: buffer.clone() for name, buffer in module.named_buffers()}

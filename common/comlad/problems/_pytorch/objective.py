@@ -9,9 +9,11 @@ import logging
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from copy import copy
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Self, TypeVar
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -53,6 +55,9 @@ class TorchObjective(SampleObjective):
     evaluation_every = 10
     evaluation_samples: int | Literal["all"] = 5000
     _MIN_CHUNK = 1
+    # Set by `with_buffers`: the buffers, and those of each subset after its latest gradient.
+    _buffers: Vector | None = None
+    _trained: dict[int, Vector] | None = None
 
     def __init__(self, data: Data, problem: NeuralNetwork) -> None:
         super().__init__(data)
@@ -113,6 +118,21 @@ class TorchObjective(SampleObjective):
     def initial(self, rng: Generator) -> Vector:
         return self._network.initial(int(rng.integers(2**63)))
 
+    def initial_buffers(self) -> Vector:
+        return self._network.buffers.initial
+
+    def with_buffers(self, buffers: Vector) -> Self:
+        if not len(buffers):
+            return self
+        own = copy(self)
+        own._buffers, own._trained, own._terms_per_sample = buffers, {}, self._terms_per_sample
+        return own
+
+    def trained_buffers(self) -> Vector | None:
+        """The mean over the subsets, which train separate copies to keep their gradients apart."""
+        trained = [buffers for _, buffers in sorted((self._trained or {}).items())]
+        return np.mean(trained, axis=0) if trained else None
+
     def gradients(self, model: Vector, subsets: Indices) -> NDArray[np.float32]:
         everything = [np.arange(size) for size in self.sizes[subsets].tolist()]
         return self.sampled_gradients(model, subsets, everything)
@@ -123,7 +143,12 @@ class TorchObjective(SampleObjective):
         result = np.empty((len(subsets), self.dimension), np.float32)
 
         def compute(row: int, replica: Replica) -> None:
-            self._write_gradient(replica, int(subsets[row]), samples[row], result[row])
+            subset, trained, buffers = int(subsets[row]), self._trained, self._network.buffers
+            if trained and subset in trained:
+                buffers.write(replica.module, trained[subset])
+            self._write_gradient(replica, subset, samples[row], result[row])
+            if trained is not None:
+                trained[subset] = buffers.read(replica.module)
 
         list(self._map(compute, len(subsets), model, training=True))
         return result
@@ -134,13 +159,17 @@ class TorchObjective(SampleObjective):
 
     def named_arrays(self, model: Floats) -> Arrays:
         """The module's `state_dict()` with these parameters."""
-        return self._network.state(model)
+        return self._network.state(model, self._buffers)
 
     def export(self, model: Vector, directory: Path) -> bool:
-        with self._network.replica(self._network.values(model), training=False) as replica:
+        with self._evaluating(model) as replica:
             if (part := savable_submodule(replica.module)) is not None:
                 save_full_model(part, directory)
         return part is not None
+
+    def _evaluating(self, model: Vector) -> AbstractContextManager[Replica]:
+        values = self._network.values(model)
+        return self._network.replica(values, training=False, buffers=self._buffers)
 
     @cached_property
     def _terms_per_sample(self) -> list[float]:
@@ -154,7 +183,9 @@ class TorchObjective(SampleObjective):
             row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
-        for chunk in self._chunks(len(chosen)):
+        # BatchNorm's results depend on the whole batch.
+        is_whole = len(chosen) and self._network.buffers.names
+        for chunk in [slice(0, None)] if is_whole else self._chunks(len(chosen)):
             members = self._starts[subset] + chosen[chunk]
             batch = self.features, self.labels, members
             loss = self._apply(lambda result: result.loss(), replica, *batch, subset=subset)
@@ -210,7 +241,7 @@ class TorchObjective(SampleObjective):
         values = self._network.values(model)
 
         def run(i: int) -> T:
-            with self._network.replica(values, training=training) as replica:
+            with self._network.replica(values, training=training, buffers=self._buffers) as replica:
                 return compute(i, replica)
 
         if self._network.device.type != "cpu":

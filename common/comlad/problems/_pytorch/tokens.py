@@ -76,7 +76,7 @@ class TokenObjective(TorchObjective):
         problem = self._problem
         # An adapter refers to its base model by name, which a model from a function lacks.
         if problem.lora and not is_reference(problem.model):
-            with self._network.replica(self._network.values(model), training=False) as replica:
+            with self._evaluating(model) as replica:
                 save_adapter(replica.module, problem, directory)
         elif not super().export(model, directory):
             return False

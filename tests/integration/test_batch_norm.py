@@ -1,0 +1,150 @@
+"""Stock BatchNorm networks, compared with plain PyTorch."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cluster import PATIENCE_S
+from expected_errors import raises
+from parity import compare_engines, run_simulated
+
+from comlad.config import with_assignments
+from comlad.errors import ConfigError
+from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.prediction import load_model
+
+pytestmark = pytest.mark.torch
+
+FILE = Path(__file__).parents[1] / "torch_nets.py"
+ROUNDS, STEPS, RATE = 3, 2, 0.1
+
+
+@pytest.fixture(autouse=True)
+def _images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Noisy images of three classes, sorted by class."""
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(0)
+    patterns = rng.uniform(size=(3, 8, 8))
+    labels = np.arange(3).repeat(180)
+    features = (patterns[labels] + rng.normal(size=(len(labels), 8, 8)) / 2).astype(np.float32)
+    np.savez("images.npz", features=features, labels=labels)
+
+
+def prepared(*assignments: str, model: str = "deep_batch_norm") -> Prepared:
+    problem = {"kind": "torch", "model": f"{FILE}:{model}", "device": "cpu"}
+    tables = {
+        "rounds": ROUNDS,
+        "devices": {"count": 3, "deadline_s": PATIENCE_S},
+        "problem": problem | {"data": "images.npz", "held_out": 0.25},
+        "step": {"learning_rate": RATE},
+    }
+    return prepare(read_experiment(with_assignments(tables, assignments), Path.cwd()))
+
+
+def module_with(state: Any) -> Any:
+    import torch
+    import torch_nets
+
+    module = torch_nets.deep_batch_norm()
+    module.load_state_dict({name: torch.tensor(array) for name, array in state.items()})
+    return module
+
+
+def saved_state(directory: str) -> Any:
+    from safetensors.numpy import load_file
+
+    return load_file(f"{directory}/model.safetensors")
+
+
+def fedavg_by_hand(run: Prepared) -> Any:
+    import torch
+
+    state = run.objective.named_arrays(run.initial_model())
+    features, labels = (torch.tensor(run.data.train[name]) for name in ("features", "labels"))
+    for _ in range(ROUNDS):
+        states = []
+        for x, y in zip(features[:, None].split(run.sizes), labels.split(run.sizes), strict=True):
+            module = module_with(state)
+            optimizer = torch.optim.SGD(module.parameters(), RATE)
+            for _ in range(STEPS):
+                optimizer.zero_grad()
+                torch.nn.functional.cross_entropy(module(x), y).backward()
+                optimizer.step()
+            states.append(module.state_dict())
+        state = {k: np.average([s[k].numpy() for s in states], 0, run.sizes) for k in state}
+    return state
+
+
+def test_equals_fedavg_by_hand_and_reports_the_saved_model() -> None:
+    import torch
+
+    split = 'problem.split="dirichlet"', "problem.alpha=2"
+    run = prepared(f"local.steps={STEPS}", 'problem.weights="samples"', *split)
+
+    summary = run_simulated(run, Path("out"))
+
+    assert min(run.sizes) < 128 < max(run.sizes)  # unequal, and above the default micro-batch
+    saved = saved_state("out")
+    assert saved["1.num_batches_tracked"] == ROUNDS * STEPS
+    for name, expected in fedavg_by_hand(run).items():
+        np.testing.assert_allclose(saved[name], expected, atol=1e-5, err_msg=name)
+    module, test = module_with(saved).eval(), run.data.held_out
+    singly = [int(module(torch.tensor(x)[None, None]).argmax()) for x in test["features"]]
+    assert summary["accuracy"] == np.mean(singly == test["labels"]) > 0.6
+    model = load_model("out")
+    assert model.predict(test["features"]).labels.tolist() == singly
+    assert model.predict(test["features"][-1:]).labels.tolist() == singly[-1:]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ('local={steps=2, optimizer={kind="adamw", learning_rate=0.01}}', "downlink.bits=4"),
+        ("coding.load=2", "devices.byzantine=1", 'attack.kind="label-flip"'),
+    ],
+)
+def test_loopback_gives_the_results_of_the_simulation(settings: tuple[str, ...]) -> None:
+    run = prepared("sampling.batch_size=8", *settings)
+
+    compare_engines(run, Path(), 2)
+
+    assert np.load("networked/buffers.npy").tolist() == np.load("simulated/buffers.npy").tolist()
+
+
+@pytest.mark.parametrize(
+    ("model", "settings"),
+    [
+        ("lazy_batch_norm", ()),
+        ("batch_norm", ('coding={kind="draco-repetition", load=3}', "devices.tolerate=1")),
+        ("batch_norm", ('estimator.kind="byz-dm21"',)),  # computes two gradients per round
+    ],
+)
+def test_each_round_counts_one_batch(model: str, settings: tuple[str, ...]) -> None:
+    run = prepared(*settings, model=model)
+
+    summary = run_simulated(run, Path("out"))
+
+    assert run.initial_buffers().tolist() == [0, 1, 0]  # mean, variance and batches
+    assert np.load("out/buffers.npy")[-1] == ROUNDS
+    assert not summary.get("decode_failed")
+
+
+def test_start_from_continues_with_the_saved_buffers() -> None:
+    first = run_simulated(prepared(), Path("first"))
+
+    second = run_simulated(prepared('start_from="first"'), Path("second"))
+
+    assert second["loss"]["initial"] == first["loss"]["final"]
+    assert second["model_sha256"] == run_simulated(prepared("rounds=6"), Path("6"))["model_sha256"]
+    Path("first/buffers.npy").unlink()
+    with raises("missing", "start_from"):
+        prepared('start_from="first"')
+
+
+@pytest.mark.parametrize("table", ["audit={}", "privacy={epsilon=8, delta=1e-5, clip=1}"])
+def test_audits_and_privacy_need_group_norm(table: str) -> None:
+    with pytest.raises(ConfigError, match=r"BatchNorm statistics .* use GroupNorm"):
+        prepared(table)
+
+    assert run_simulated(prepared(table, model="group_norm"), Path("out"))["rounds"] >= ROUNDS
