@@ -74,6 +74,8 @@ SETTINGS = {
     "comlad kubernetes": "",
 }
 RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernetes"}
+# The other rows need a built model; see integration/test_batch_norm.py.
+FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
 
 def triggering(row: Conflict) -> dict[str, Any]:
@@ -90,7 +92,7 @@ def check(tables: dict[str, Any], runner: Any) -> None:
     read_experiment(tables).check_compatibility(runner)
 
 
-@pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{row.a.name} + {row.b.name}")
+@pytest.mark.parametrize("row", FROM_SETTINGS, ids=lambda row: f"{row.a.name} + {row.b.name}")
 def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
     tables, runner = triggering(row), RUNNERS.get(row.b.name)
 

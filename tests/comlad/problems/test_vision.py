@@ -93,9 +93,11 @@ class TestTransformers:
         [({}, 3), ({"batch_norm": "frozen"}, 0), (LORA | {"batch_norm": "train"}, 3)],
     )
     def test_batch_norm_trains_unless_it_is_frozen(
-        self, keys: dict[str, Any], batches: int
+        self, keys: dict[str, Any], batches: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         from safetensors.numpy import load_file
+
+        monkeypatch.setattr("comlad.problems._pytorch.objective._MAX_CHUNK", 2)  # must not split
 
         assert trained_logits("resnet", **keys) == logits_of_transformers()
 
