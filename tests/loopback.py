@@ -164,7 +164,7 @@ class LoopbackServer:
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, ExternalAttack)
-            client.attack, client.target = experiment.attack, experiment.attack_target
+            client.attack, client.attack_options = experiment.attack, experiment.attack_options
             client.secrets = secrets_of(experiment)
         return client
 

@@ -161,8 +161,8 @@ def custom_group(
         stages["local"] = replace(prepared.method.local, objective=objective)
     method, secrets = replace(prepared.method, **stages), secrets_of(prepared.experiment)
     keys = {device: secrets.keys[device] for device in devices or range(method.device_count)}
-    target = prepared.experiment.attack_target
-    return device_group(method, keys, attack, target, secrets if has_secrets else None)
+    options = prepared.experiment.attack_options
+    return device_group(method, keys, attack, options, secrets if has_secrets else None)
 
 
 def config_error(invalid: Mapping[str, Any]) -> str:

@@ -44,6 +44,7 @@ class Purpose(IntEnum):
     GUESS = 3  # the permutation that an attacker guesses if it receives only its own subsets
     HELD_OUT = 4  # the local samples that are held out for evaluation
     PRIVACY = 5  # the noise of [privacy], in simulated runs only
+    SCHEDULE = 6  # whether a Byzantine device attacks in a round
 
 
 def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:

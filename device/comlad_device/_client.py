@@ -20,7 +20,7 @@ from comlad.datasets import open_columns
 from comlad.engine import (
     Arithmetic,
     Assignment,
-    AttackTarget,
+    AttackOptions,
     DeviceGroup,
     DeviceHook,
     DeviceStates,
@@ -107,7 +107,7 @@ class Client:
     devices: tuple[int, ...] = ()
     attack: Attack | None = None
     secrets: Secrets | None = None
-    target: AttackTarget | None = None
+    attack_options: AttackOptions | None = None
     keys: Path | None = None
     connect_timeout_s: float | None = None
     code: tuple[Path, ...] = ()
@@ -298,7 +298,7 @@ class Client:
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
         self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
         arrays = self._own_data.arrays or await self.datasets.get(channel, welcome)
-        group = welcome.group(arrays, self.attack, self.secrets, self.target)
+        group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         group = self._protect(welcome, group, arrays)
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
@@ -314,7 +314,9 @@ class Client:
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
             self._own_data.encode(welcome)
-            group = welcome.group(self._own_data.arrays, self.attack, self.secrets, self.target)
+            group = welcome.group(
+                self._own_data.arrays, self.attack, self.secrets, self.attack_options
+            )
         if not self._has_loaded:
             self._load_history(welcome)
         if self.reports:

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from comlad.attacks import ATTACKS, Attack
 from comlad.config import error_context, load_references, with_assignments
-from comlad.engine import AttackTarget, Secrets
+from comlad.engine import AttackOptions, Secrets
 from comlad.errors import ConfigError
-from comlad.experiment import ExternalAttack, read_attack_target, read_experiment_file, secrets_of
+from comlad.experiment import ExternalAttack, read_attack_options, read_experiment_file, secrets_of
 from comlad_device.cli import device_parser, honest_client, run_program
 
 if TYPE_CHECKING:
@@ -22,34 +22,34 @@ def main(arguments: list[str] | None = None) -> None:
 
 def _client(options: argparse.Namespace) -> "Client":
     client = honest_client(options)
-    client.attack, client.target, client.secrets = _attack(options)
+    client.attack, client.attack_options, client.secrets = _attack(options)
     return client
 
 
-def _attack(options: argparse.Namespace) -> tuple[Attack, AttackTarget | None, Secrets | None]:
-    """Read the attack and its target, and the experiment's secrets if its file is given."""
+def _attack(options: argparse.Namespace) -> tuple[Attack, AttackOptions, Secrets | None]:
+    """Read the attack and its options, and the experiment's secrets if its file is given."""
     if options.experiment is None:
         if options.attack is None:
             message = "no attack is set: pass --attack KIND or --experiment FILE"
             raise ConfigError(message, key="--attack", code="missing")
         table = with_assignments({"kind": options.attack}, options.set)
         with error_context("--attack"):
-            table, target = read_attack_target(table)
+            table, shared = read_attack_options(table)
             attack = ATTACKS.read(load_references(table))
         if getattr(attack, "uses_honest_vectors", False):
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
-        return attack, target, None
+        return attack, shared, None
     settings = [] if options.attack is None else [f"attack.kind={options.attack}"]
     for assignment in options.set:
-        of_experiment = "." in assignment.partition("=")[0]
+        of_experiment = "." in assignment.partition("=")[0].removeprefix("schedule.")
         settings.append(assignment if of_experiment else f"attack.{assignment}")
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, settings)
     if experiment.attack is None or isinstance(experiment.attack, ExternalAttack):
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
-    return experiment.attack, experiment.attack_target, secrets_of(experiment)
+    return experiment.attack, experiment.attack_options, secrets_of(experiment)
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -256,6 +256,27 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
         assert (model == simulated["model_sha256"]) == (target == "message")
 
 
+@pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
+def test_comlad_byzantine_follows_a_schedule(kind: str, tmp_path: Path) -> None:
+    tables = DIGITS | {
+        "rounds": 8,
+        "devices": {"count": 4, "byzantine": [3], "deadline_s": PATIENCE_S},
+        "coding": {"tasks": "redrawn"},
+        "aggregator": {"kind": "mean"},
+        "attack": {"kind": kind, "schedule": {"first": 2, "probability": 0.5}},
+    }
+    options = ("--attack", kind, "--set", "schedule.first=2", "--set", "schedule.probability=0.5")
+
+    with (
+        loopback_server(tables, tmp_path) as server,
+        server.devices(range(3)),
+        devices(server.address, 3, options=options, program="comlad_device.byzantine"),
+    ):
+        model = server.finish()["model_sha256"]
+
+    assert model == run_simulated(prepared(tables), tmp_path / "simulated")["model_sha256"]
+
+
 def test_the_experiment_file_of_a_run_repeats_it(tmp_path: Path) -> None:
     first = prepared(DIGITS | {"seed": 7, "rounds": 8})
     run_simulated(first, tmp_path / "first")

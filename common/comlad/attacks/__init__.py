@@ -4,6 +4,7 @@ An experiment file fills in three parameters of an attack if they have no defaul
 of Byzantine devices), `tolerate` (the number that the aggregator expects) and `aggregator`.
 """
 
+from comlad.attacks._adaptive import ClassSwap, ModelNegation, SelectiveOmission
 from comlad.attacks._alie import ALittleIsEnough
 from comlad.attacks._attack import AttackState, attack
 from comlad.attacks._compressed import Lone, QuantizerRange
@@ -29,6 +30,7 @@ from comlad.attacks._reversed import (
     NormHiding,
     SignFlip,
 )
+from comlad.attacks._schedule import Schedule
 from comlad.attacks._shift import Shift
 from comlad.attacks._wrong_data import LabelFlip, PartialCorruption, WrongTask
 from comlad.config import Registry
@@ -40,6 +42,7 @@ __all__ = [
     "AttackState",
     "BitFlip",
     "ChecksDevices",
+    "ClassSwap",
     "Constant",
     "Crash",
     "FallOfEmpires",
@@ -52,6 +55,7 @@ __all__ = [
     "Mimic",
     "MinMax",
     "MinSum",
+    "ModelNegation",
     "NonFinite",
     "NormHiding",
     "Oldest",
@@ -62,6 +66,8 @@ __all__ = [
     "QuantizerRange",
     "Replay",
     "ReportsNoEffect",
+    "Schedule",
+    "SelectiveOmission",
     "Shift",
     "SignFlip",
     "StatefulAttack",
@@ -78,6 +84,7 @@ ATTACKS: Registry[Attack] = Registry(
     {
         "alie": ALittleIsEnough,
         "bit-flip": BitFlip,
+        "class-swap": ClassSwap,
         "constant": Constant,
         "crash": Crash,
         "foe": FallOfEmpires,
@@ -89,6 +96,7 @@ ATTACKS: Registry[Attack] = Registry(
         "mimic": Mimic,
         "min-max": MinMax,
         "min-sum": MinSum,
+        "model-negation": ModelNegation,
         "non-finite": NonFinite,
         "norm-hiding": NormHiding,
         "oldest": Oldest,
@@ -97,6 +105,7 @@ ATTACKS: Registry[Attack] = Registry(
         "partial-corruption": PartialCorruption,
         "quantizer-range": QuantizerRange,
         "replay": Replay,
+        "selective-omission": SelectiveOmission,
         "shift": Shift,
         "sign-flip": SignFlip,
         "straggler": Straggler,

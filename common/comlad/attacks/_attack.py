@@ -111,7 +111,7 @@ class _LoopView:
     participants: None = None
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name not in View.__annotations__ and name != "coded_gradient":
+        if name not in View.__annotations__ and not hasattr(View, name):
             raise AttributeError(name)
         raise ConfigError(f"it uses view.{name}, which is available only in a run", code="conflict")
 

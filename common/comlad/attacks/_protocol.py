@@ -70,6 +70,11 @@ class View:
         """The random generator of the device's attack in this round."""
         return self.generator()
 
+    @property
+    def full_objective(self) -> Objective:
+        """The objective with all subsets; raises ConfigError if their data cannot be read."""
+        return self.objective if self.load_objective is None else self.load_objective()
+
     def coded_gradient(
         self,
         task: int,
@@ -98,8 +103,7 @@ class View:
                     code="missing",
                 )
             (subsets,) = self.coding.subsets(tasks, self.permutation)
-            if self.load_objective is not None:
-                objective = self.load_objective()
+            objective = self.full_objective
         model = self.model if model is None else model
         if self.samples is not None and task == self.task:
             sampled = cast("FiniteSumObjective", objective)

@@ -25,7 +25,7 @@ class LabelFlip:
 
     def poisoned(self, objective: Objective) -> Objective:
         if not isinstance(objective, LabelledObjective):
-            raise ConfigError("label-flip requires a problem with labels", code="conflict")
+            raise ConfigError("the attack requires a problem with labels", code="conflict")
         return objective.with_flipped_labels()
 
     def __call__(self, view: View) -> NDArray[np.float64]:

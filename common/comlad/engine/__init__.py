@@ -14,6 +14,7 @@ into processes.
 
 from comlad.engine._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
 from comlad.engine._attacker import (
+    AttackOptions,
     AttackTarget,
     Secrets,
     default_target,
@@ -65,6 +66,7 @@ __all__ = [
     "Arithmetic",
     "ArithmeticProbe",
     "Assignment",
+    "AttackOptions",
     "AttackTarget",
     "CachedUpdate",
     "Cohort",

@@ -8,7 +8,7 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
-from comlad.attacks import Attack, HonestVectors, PoisonsData, StatefulAttack, View
+from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Compressor, Draws, Payload, chain_stages, matches_its_bytes
 from comlad.config import has_shortcut, require
 from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
@@ -31,6 +31,19 @@ AttackTarget = Literal["update", "message"]
 _NEEDS_EXPERIMENT = "pass the server's experiment file to comlad-byzantine with --experiment FILE"
 # The name, in an honest device's attack state, of its latest update as attackers see it.
 _OVERHEARD = "overheard"
+
+
+@dataclass(frozen=True)
+class AttackOptions:
+    """The keys of [attack] that every kind has.
+
+    Args:
+        replaces: The point at which the attack applies; None selects `default_target`.
+        schedule: The rounds in which devices attack; None means all.
+    """
+
+    replaces: AttackTarget | None = None
+    schedule: Schedule | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -81,7 +94,7 @@ def device_group(
     method: DeviceMethod,
     keys: Mapping[int, bytes],
     attack: Attack | None = None,
-    target: AttackTarget | None = None,
+    options: AttackOptions | None = None,
     secrets: Secrets | None = None,
 ) -> DeviceGroup:
     """Create the devices of a process.
@@ -90,7 +103,7 @@ def device_group(
         method: The stages that the devices run.
         keys: The random key of each device, by id and in slot order.
         attack: The attack of the Byzantine devices; None if all are honest.
-        target: The point at which the attack applies; None selects `default_target`.
+        options: Where and when the attack applies.
         secrets: Tells who is Byzantine in each round. Without it, all these devices always attack.
 
     Raises:
@@ -98,7 +111,9 @@ def device_group(
     """
     group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
     if attack is not None:
-        attacker = _Attacker(method, attack, target or default_target(method.estimator), secrets)
+        options = options or AttackOptions()
+        target = options.replaces or default_target(method.estimator)
+        attacker = _Attacker(method, attack, target, options.schedule or Schedule(), secrets)
         # Load the data now, so that the first round does not wait for it.
         method = attacker.full_method if attacker.is_omniscient and secrets else method
         group = replace(group, method=method, attacker=attacker)
@@ -150,6 +165,7 @@ class _Attacker:
     method: DeviceMethod
     attack: Attack
     target: AttackTarget
+    schedule: Schedule
     secrets: Secrets | None
 
     def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
@@ -214,12 +230,17 @@ class _AttackedRound(Interceptor):
         self._attacker, self._group, self._plan, self._states = attacker, group, plan, states
         secrets = attacker.secrets
         self._byzantine = {*group.devices} if secrets is None else secrets.byzantine(plan.round)
+        self._active = {
+            device
+            for device, key in zip(group.devices, group.keys, strict=True)
+            if device in self._byzantine and attacker.schedule.is_active(plan.round, device, key)
+        }
 
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
         self._batch = batch
-        attacks = [device in self._byzantine for device in self._group.devices]
+        attacks = [device in self._active for device in self._group.devices]
         if not (self._attacker.poisons_data and any(attacks)):
             return local(batch, states)
         poisoned = cast("PoisonsData", self._attacker.attack).poisoned(local.objective)
@@ -255,12 +276,13 @@ class _AttackedRound(Interceptor):
             visible: The form of these vectors that an omniscient attack sees.
         """
         attacker, secrets = self._attacker, self._attacker.secrets
-        # A device that is Byzantine only in other rounds still updates its attack state.
+        # A device that attacks only in other rounds still updates its attack state.
         is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
+        devices = self._byzantine if attacker.has_state else self._active
         slots = {
             slot: device
             for slot, device in enumerate(self._group.devices)
-            if is_redrawn or device in self._byzantine
+            if is_redrawn or device in devices
         }
         if attacker.factor is not None:
             return {slot: attacker.factor * honest[slot] for slot in slots}
@@ -279,7 +301,7 @@ class _AttackedRound(Interceptor):
         messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
         for slot, view in views:
             try:
-                if view.device in self._byzantine:
+                if view.device in self._active:
                     messages[slot] = _checked(attacker.attack, view, self._plan.mask_key(slot))
                 if attacker.has_state:
                     stateful = cast("StatefulAttack", attacker.attack)

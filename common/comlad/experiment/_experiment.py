@@ -10,7 +10,7 @@ from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples, with_copies
-from comlad.engine import AttackTarget, Devices, byzantine_devices
+from comlad.engine import AttackOptions, Devices, byzantine_devices
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility
@@ -44,7 +44,7 @@ class Experiment:
     Each component validates its own parameters. This class checks the combination.
 
     Args:
-        attack_target: The key [attack] replaces; None selects `default_target`.
+        attack_options: The keys of [attack] that every kind has.
         filled_in: The dotted keys that a preset, [audit] or coding.load has filled in, by source.
             It is only used for messages, and is neither compared nor saved.
     """
@@ -67,7 +67,7 @@ class Experiment:
     start_from: str | None = None
     audit: Audit | None = None
     privacy: Privacy | None = None
-    attack_target: AttackTarget | None = None
+    attack_options: AttackOptions = field(default_factory=AttackOptions)
     network: Network | None = None
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
@@ -110,8 +110,8 @@ class Experiment:
             aggregator=self.aggregator,
             measures_gradients=self.evaluation.gradients,
             runner=runner,
-            attack_target=self.attack_target,
             has_buffers=has_buffers,
+            attack_target=self.attack_options.replaces,
         )
         check_compatibility(setup)
 

@@ -101,7 +101,9 @@ class Prepared(Loaded):
         assert not isinstance(experiment.attack, ExternalAttack)
         self.check_device_data()
         keys = dict(enumerate(secrets.keys))
-        return device_group(self.method, keys, experiment.attack, experiment.attack_target, secrets)
+        return device_group(
+            self.method, keys, experiment.attack, experiment.attack_options, secrets
+        )
 
     def evaluate(
         self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None

@@ -28,7 +28,7 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
-from comlad.engine import AttackTarget, Devices
+from comlad.engine import AttackOptions, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
@@ -71,13 +71,6 @@ class _TopLevelKeys:
     name: str = "experiment"
     seed: int = 0
     start_from: str | None = None
-
-
-@dataclass(frozen=True)
-class _AttackKeys:
-    """The keys of [attack] that every kind has."""
-
-    replaces: AttackTarget | None = None
 
 
 @runtime_checkable
@@ -184,15 +177,15 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
         tables["attack"] = ATTACKS.write(experiment.attack)
-        tables["attack"] |= write_fields(_AttackKeys(experiment.attack_target))
+        tables["attack"] |= write_fields(experiment.attack_options)
     return tables
 
 
-def read_attack_target(table: Mapping[str, Any]) -> tuple[dict[str, Any], AttackTarget | None]:
-    """Split the key `replaces` off an [attack] table; the other keys belong to its kind."""
+def read_attack_options(table: Mapping[str, Any]) -> tuple[dict[str, Any], AttackOptions]:
+    """Split an [attack] table into the keys of its kind and the keys that every kind has."""
     own = dict(table)
-    shared = {"replaces": own.pop("replaces")} if "replaces" in own else {}
-    return own, read_fields(_AttackKeys, shared).replaces
+    shared = {key: own.pop(key) for key in _field_names(AttackOptions) & own.keys()}
+    return own, read_fields(AttackOptions, shared)
 
 
 def fixed_settings(experiment: Experiment) -> dict[str, Any]:
@@ -250,10 +243,10 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
     problem = _read_component(tables, "problem")
     if directory is not None and isinstance(problem, _HasPaths):
         problem = problem.resolve_paths(directory)
-    target = None
+    options = AttackOptions()
     if "attack" in tables and "command" not in tables["attack"]:
         with error_context("[attack]"):
-            tables["attack"], target = read_attack_target(tables["attack"])
+            tables["attack"], options = read_attack_options(tables["attack"])
     coding = _read_component(tables, "coding")
     if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
         filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
@@ -275,7 +268,7 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
         local=_read_settings(tables, "local"),
         step=_read_component(tables, "step"),
         start_from=start_from and str(Path(directory or "", start_from).absolute()),
-        attack_target=target,
+        attack_options=options,
         network=_read_network(tables, directory),
         filled_in=filled_in,
         **{name: _read_settings(tables, name) for name in _OPTIONAL if name in tables},
@@ -402,7 +395,8 @@ def _read_attack(
     table = tables["attack"]
     with error_context("[attack]"):
         if "command" not in table:
-            return ATTACKS.read(_with_known_parameters(table, devices, aggregation), ["replaces"])
+            table = _with_known_parameters(table, devices, aggregation)
+            return ATTACKS.read(table, _field_names(AttackOptions))
         attack = read_fields(ExternalAttack, table)
     program = attack.command[0]
     if directory is not None and "/" in program:  # otherwise it is looked up on the PATH

@@ -86,6 +86,8 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
     attack, devices = experiment.attack, experiment.devices
     if attack is not None and devices.byzantine_count == 0:
         yield "[attack] has no effect because [devices] byzantine = 0"
+    elif (schedule := experiment.attack_options.schedule) and schedule.is_empty(experiment.rounds):
+        yield f"[attack] schedule includes none of the rounds 0 to {experiment.rounds - 1}"
     elif isinstance(attack, ReportsNoEffect) and not isinstance(attack, ExternalAttack):
         reason = attack.no_effect(devices.participants, experiment.rounds)
         if reason is not None:

@@ -81,19 +81,19 @@ class LocalTraining(Objective):
 
     def __init__(self, objective: Objective, local: Local) -> None:
         self.dtype = objective.dtype
-        self._objective, self._local, self._all_steps = objective, local, range(local.steps)
+        self.base, self._local, self._all_steps = objective, local, range(local.steps)
         self._sizes: NDArray[np.intp] | None = getattr(objective, "sizes", None)
         self._scales: NDArray[np.float64] | None = getattr(objective, "scales", None)
 
     @property
     def dimension(self) -> int:
-        return self._objective.dimension
+        return self.base.dimension
 
     def initial(self, rng: Generator) -> NDArray[np.float64]:
-        return self._objective.initial(rng)
+        return self.base.initial(rng)
 
     def loss(self, model: Vector) -> float:
-        return self._objective.loss(model)
+        return self.base.loss(model)
 
     def gradients(self, model: Vector, subsets: NDArray[np.intp]) -> Vector:
         return self.sampled_gradients(model, subsets, None)
@@ -114,7 +114,7 @@ class LocalTraining(Objective):
         def train(row: int) -> None:
             self.sum_gradients(model, subsets[[row]], own[row], totals[row], self._all_steps)
 
-        map_rows(train, len(subsets), self._objective.threads)
+        map_rows(train, len(subsets), self.base.threads)
         return totals
 
     @np.errstate(over="ignore", invalid="ignore")  # each thread has its own setting
@@ -188,8 +188,8 @@ class LocalTraining(Objective):
         self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None, step: int
     ) -> Vector:
         if samples is None:
-            return self._objective.gradients(model, subsets)
-        sampled = cast("FiniteSumObjective", self._objective)
+            return self.base.gradients(model, subsets)
+        sampled = cast("FiniteSumObjective", self.base)
         return sampled.sampled_gradients(model, subsets, [each[step] for each in samples])
 
     def _weight(self, subset: int) -> float:

@@ -24,7 +24,7 @@ from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
 from comlad.engine import (
     Arithmetic,
     ArithmeticProbe,
-    AttackTarget,
+    AttackOptions,
     DeviceGroup,
     Secrets,
     describe_build,
@@ -104,7 +104,7 @@ class Welcome:
         arrays: Arrays,
         attack: Attack | None = None,
         secrets: Secrets | None = None,
-        target: AttackTarget | None = None,
+        options: AttackOptions | None = None,
     ) -> DeviceGroup:
         """Create the devices of this process from the dataset.
 
@@ -112,7 +112,7 @@ class Welcome:
             arrays: The dataset.
             attack: The attack of Byzantine devices.
             secrets: The secrets of the run, for an omniscient attacker.
-            target: The point at which the attack applies.
+            options: Where and when the attack applies.
 
         Raises:
             ConfigError: The attack does not work with N devices, the secrets belong to a
@@ -153,7 +153,7 @@ class Welcome:
         method = DeviceMethod(local, self.estimator, self.compressor)
         if self.privacy is not None:
             method = with_noise(method, self.privacy.simulated(self.rounds))
-        return device_group(method, keys, attack, target, secrets)
+        return device_group(method, keys, attack, options, secrets)
 
     @property
     def device_state(self) -> StateLayout:

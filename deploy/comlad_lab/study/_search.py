@@ -1,8 +1,9 @@
 """Search for the strongest attack against each method of a study.
 
 Every attack is first tried with its default parameters. An evolution strategy then mutates the
-strongest attacks on one seed, and the finalists are compared on more seeds. The search never uses
-the study's own seeds, so a lucky attack cannot bias the reported results.
+parameters and schedules of the strongest attacks on one seed, and the finalists are compared on
+more seeds. The search never uses the study's own seeds, so a lucky attack cannot bias the reported
+results.
 
 Each generation runs as a separate study, with the same cache and workers.
 """
@@ -114,9 +115,10 @@ class _Method:
         return {**self.variant.tables, "attack": attack}
 
     def known_attacks(self) -> Iterator[Trial]:
-        """Every attack except `shift` with its defaults, plus the attacks in the study file."""
+        """The defaults of every attack but `shift`, a sleeper attack, and the study's attacks."""
         kinds = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
-        given = [self._study.experiment.get("attack", {})]
+        late = {"first": self.variant.tables["rounds"] * 4 // 5}
+        given = [{"kind": "class-swap", "schedule": late}, self._study.experiment.get("attack", {})]
         given += [
             variant.tables.get("attack", {})
             for variant in self._study.variants()
@@ -151,7 +153,12 @@ class _Method:
         # Always include a `shift` attack, since the leaders may have no parameters to mutate.
         parents = ranked[:_LEADERS] + [each for each in ranked if each["kind"] == "shift"][:1]
         for parent in parents * (10 * _GENERATION):
-            yield {**parent, **_mutate(self._experiment(parent).attack, self._rng)}
+            experiment = self._experiment(parent)
+            changes = _mutate(experiment.attack, self._rng)
+            # Only audits punish an attack, so only then can it pay to attack less often.
+            if experiment.audit is not None and self._rng.random() < 0.5:
+                changes["schedule"] = _random_schedule(experiment.rounds, self._rng)
+            yield {**parent, **changes}
 
     def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
         """The attacks that are new and valid for the experiment."""
@@ -184,6 +191,17 @@ def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
             others: Sequence[Any] = [x for x in get_args(hint) or (False, True) if x != value]
             changes[name] = others[int(rng.integers(len(others)))] if others else value
     return changes
+
+
+def _random_schedule(rounds: int, rng: Generator) -> Tables:
+    """A late start, a burst of three rounds, or rare attacks throughout the run."""
+    first, probability = int(rng.integers(rounds)), round(10 ** rng.uniform(-2, -0.3), 2)
+    schedules: Sequence[Tables] = (
+        {"first": first},
+        {"first": first, "last": first + 2},
+        {"probability": probability},
+    )
+    return schedules[rng.integers(len(schedules))]
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:

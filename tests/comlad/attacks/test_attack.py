@@ -14,6 +14,7 @@ from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
 
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
+NEED_A_RUN |= {"class-swap", "model-negation", "selective-omission"}
 
 
 def sent_in_a_run(**changes: Any) -> np.ndarray:

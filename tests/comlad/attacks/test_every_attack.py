@@ -21,13 +21,13 @@ from comlad.attacks import (
     View,
 )
 
-SENDS_NOTHING = [{"kind": "crash"}]
+SENDS_NOTHING = [{"kind": "crash"}, {"kind": "selective-omission", "classes": [*range(7)]}]
 MAY_SEND_NAN = ["non-finite", "bit-flip"]
 HONEST_AT_FIRST = [{"kind": "crash", "since": 10**6}]
 # All Byzantine devices send the same vector.
 COORDINATED = [
     *("zero", "constant", "non-finite", "alie", "ipm", "foe", "mimic", "min-max", "min-sum"),
-    *("opt-alie", "opt-ipm", "crash", "norm-hiding"),
+    *("opt-alie", "opt-ipm", "crash", "norm-hiding", "model-negation", "class-swap"),
 ]
 
 
@@ -177,6 +177,9 @@ def test_states_of_attacks_are_deterministic_and_do_not_grow(table: dict[str, An
         ("quantizer-range", "factor", (0.5, -2.0, math.nan)),
         ("alie", "f", (-1,)),
         ("alie", "z", (math.nan,)),
+        ("class-swap", "scale", (0.0, math.inf)),
+        ("model-negation", "steps", (0,)),
+        ("selective-omission", "classes", ((),)),
         ("lone", "momentum", (-0.1, 1.0)),
         ("mimic", "warmup", (0,)),
         ("min-max", "start", (0.0, math.inf, math.nan)),

@@ -1,0 +1,58 @@
+"""Attack schedules: the rounds in which Byzantine devices attack."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Self
+
+from comlad.config import read_fields, require, write_fields
+from comlad.rng import Purpose, device_generator
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The table [attack] schedule. A device attacks only if all conditions hold.
+
+    Args:
+        first: The first round with an attack.
+        last: The last round with an attack (default: no limit).
+        rounds: The only rounds with an attack (default: all).
+        turns: Device i attacks only in the rounds t with t ≡ i (mod `turns`).
+        probability: The probability that a device attacks in a round.
+    """
+
+    first: int = 0
+    last: int | None = None
+    rounds: tuple[int, ...] | None = None
+    turns: int = 1
+    probability: float = 1.0
+
+    def __post_init__(self) -> None:
+        require(self.first >= 0, "first", self.first, "must be at least 0")
+        is_ordered = self.last is None or self.last >= self.first
+        require(is_ordered, "last", self.last, f"must be at least first = {self.first}")
+        are_rounds = self.rounds is None or min(self.rounds, default=-1) >= 0
+        require(are_rounds, "rounds", self.rounds, "must be one or more rounds, counted from 0")
+        require(self.turns >= 1, "turns", self.turns, "must be at least 1")
+        require(0 <= self.probability <= 1, "probability", self.probability, "must be in [0, 1]")
+
+    def is_active(self, round: int, device: int, key: bytes) -> bool:
+        """Return True if a device with the random key `key` attacks in a round."""
+        if not self._includes(round) or (round - device) % self.turns:
+            return False
+        p = self.probability
+        return p == 1 or device_generator(key, Purpose.SCHEDULE, round).random() < p
+
+    def is_empty(self, rounds: int) -> bool:
+        """Return True if the schedule includes none of the first `rounds` rounds."""
+        return not any(t < rounds and self._includes(t) for t in self.rounds or [self.first])
+
+    def _includes(self, round: int) -> bool:
+        is_listed = self.rounds is None or round in self.rounds
+        return is_listed and self.first <= round and (self.last is None or round <= self.last)
+
+    @classmethod
+    def from_table(cls, table: Mapping[str, object]) -> Self:
+        return read_fields(cls, table)
+
+    def to_table(self) -> dict[str, Any]:
+        return write_fields(self)

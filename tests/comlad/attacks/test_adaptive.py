@@ -1,0 +1,142 @@
+"""Adaptive attacks, and the schedules that every attack can follow."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+from expected_errors import raises
+from samples import first_plan, small
+
+from comlad.attacks import ATTACKS, Schedule
+from comlad.engine import device_messages
+from comlad.experiment import Prepared, read_experiment, write_experiment
+from comlad.session import Simulation
+
+RAND_K = {"kind": "random-sparsification", "keep": 0.3}
+KEY = bytes(16)
+
+
+def digits(attack: dict[str, Any] | None, **changes: Any) -> Prepared:
+    """Ten devices with one class per subset, of which device 0 is Byzantine."""
+    tables = {
+        "devices": {"count": 10, "byzantine": [0] if attack else 0, "tolerate": 1},
+        "problem": {"kind": "softmax-regression", "data": "digits"},
+        "coding": {"tasks": "redrawn"},
+        "compressor": None,
+        "aggregator": None,
+        "attack": attack,
+        "step": {"learning_rate": 0.5},
+    }
+    return small(**tables | changes)
+
+
+def final_model(prepared: Prepared) -> bytes:
+    simulation = Simulation(prepared)
+    for _ in range(prepared.experiment.rounds):
+        simulation.run_round()
+    return simulation.session.state.model.tobytes()
+
+
+def first_payloads(prepared: Prepared) -> list[Any]:
+    assignment = first_plan(prepared).assignment_for(range(10))
+    return device_messages(prepared.device_group(), assignment, {})[0]
+
+
+@pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"compressor": RAND_K},
+        {"compressor": RAND_K | {"scaled": False}},
+        {"compressor": RAND_K | {"index": "seeded"}},
+        {"compressor": [RAND_K, {"kind": "natural"}]},
+        {"local": {"steps": 2, "learning_rate": 0.1}},
+    ],
+    ids=["dense", "rand-k", "unscaled", "seeded", "chain", "local steps"],
+)
+def test_the_update_is_slightly_longer_than_the_honest_ones(
+    kind: str, changes: dict[str, Any]
+) -> None:
+    attack, *honest = (
+        np.linalg.norm(each.values) for each in first_payloads(digits({"kind": kind}, **changes))
+    )
+
+    assert 0.9 < attack / max(honest) < 1.6
+
+
+def test_model_negation_sends_a_trained_model() -> None:
+    prepared = digits({"kind": "model-negation"})
+
+    sent = first_payloads(prepared)[0].values
+
+    assert prepared.objective.evaluate(sent)["accuracy"] > 0.9
+
+
+def test_class_swap_trains_the_model_to_confuse_classes() -> None:
+    prepared = digits({"kind": "class-swap"})
+
+    model = -first_payloads(prepared)[0].values.reshape(-1, 10)
+
+    assert prepared.objective.evaluate(model[:, ::-1].ravel())["accuracy"] > 0.6
+
+
+def test_selective_omission_withholds_exactly_the_chosen_classes() -> None:
+    attack = {"kind": "selective-omission", "classes": [2, 5]}
+    devices = {"count": 10, "byzantine": [*range(4)]}
+    problem = {"kind": "softmax-regression", "data": "digits", "split_among": "all"}
+    fixed = {"devices": devices, "problem": problem, "coding": {"tasks": "fixed"}}
+
+    payloads = first_payloads(digits(attack, **fixed))
+
+    assert [device for device, each in enumerate(payloads) if each is None] == [2]
+
+
+@pytest.mark.parametrize(
+    ("table", "expected"),
+    [
+        ({}, [0, 1, 2, 3, 4, 5, 6, 7]),
+        ({"first": 2, "last": 4}, [2, 3, 4]),
+        ({"rounds": [6, 1, 3], "first": 2}, [3, 6]),
+        ({"turns": 3}, [1, 4, 7]),
+        ({"probability": 0.0}, []),
+    ],
+)
+def test_a_schedule_selects_rounds(table: dict[str, Any], expected: list[int]) -> None:
+    schedule = Schedule.from_table(table)
+
+    assert [t for t in range(8) if schedule.is_active(t, 4, KEY)] == expected
+
+
+def test_a_schedule_attacks_with_its_probability() -> None:
+    assert 160 < sum(Schedule(probability=0.2).is_active(t, 0, KEY) for t in range(1000)) < 240
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("first", -1), ("last", -1), ("rounds", ()), ("turns", 0), ("probability", 1.5)],
+)
+def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
+    with raises("invalid-value", key):
+        Schedule(**{key: value})
+
+
+@pytest.mark.parametrize("kind", ATTACKS.builtin)
+def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
+    honest = small(attack={"kind": "sign-flip", "factor": 1})
+    scheduled = small(attack={"kind": kind, "schedule": {"first": 3}})
+
+    assert final_model(scheduled) == final_model(honest)
+
+
+def test_an_attack_keeps_its_state_while_it_waits() -> None:
+    def model(**attack: Any) -> bytes:
+        return final_model(small(attack={"kind": "replay", "delay": 2, **attack}))
+
+    assert model(schedule={"rounds": [2]}) == model() != model(schedule={"rounds": [1]})
+
+
+def test_a_schedule_is_saved_with_the_experiment() -> None:
+    experiment = small("attack.schedule.rounds=[1, 2]").experiment
+
+    assert read_experiment(write_experiment(experiment)) == experiment != small().experiment
