@@ -201,7 +201,7 @@ def _random_schedule(rounds: int, rng: Generator) -> Tables:
         {"first": first, "last": first + 2},
         {"probability": probability},
     )
-    return schedules[rng.integers(len(schedules))]
+    return schedules[int(rng.integers(len(schedules)))]
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:
