@@ -97,7 +97,8 @@ fuzz: $(VENV)/.dev
 	$(BIN)/python tests/fuzz.py
 
 audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
-	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images"; do \
+	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images" \
+	  "13 --suite pairs --cpu own" "13 --suite pairs --cpu without-avx2"; do \
 	  $(BIN)/python tests/audit_trials.py $$trial --python $(VENV)-oldest/bin/python || exit 1; done
 
 # These targets write pages to docs/. Finished runs are cached there (ignored by git).

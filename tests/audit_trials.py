@@ -1,8 +1,10 @@
 """Audit honest replies that a process with different floating-point rounding has computed.
 
 python tests/audit_trials.py ROUNDS [--suite problems|networks|images] [--python OTHER_INTERPRETER]
+    [--cpu without-avx|without-avx2|own] [--every STRIDE]
 
-The other process has the kernels of a CPU without AVX, and the libraries of its interpreter.
+The other process has the given CPU's kernels, and the libraries of its interpreter. Its replies
+must be exact if a server would consider its arithmetic equal; otherwise they have the tolerance.
 """
 
 import argparse
@@ -20,8 +22,8 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 import comlad
-from comlad.audit import Auditor, Case, Verdict, Verifier
-from comlad.engine import ServerState, describe_build
+from comlad.audit import Auditor, Case, Verdict, Verifier, rounds_alike
+from comlad.engine import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -34,6 +36,15 @@ WITHOUT_AVX = {
     "OPENBLAS_CORETYPE": "Nehalem",
     "ATEN_CPU_CAPABILITY": "default",
     "ONEDNN_MAX_CPU_ISA": "SSE41",
+}
+_CPUS = {
+    "without-avx": WITHOUT_AVX,
+    "without-avx2": {
+        "OPENBLAS_CORETYPE": "Sandybridge",
+        "ATEN_CPU_CAPABILITY": "default",
+        "ONEDNN_MAX_CPU_ISA": "AVX",
+    },
+    "own": {},
 }
 _TOP, _QSGD = {"kind": "top-k", "keep": 0.1}, {"kind": "qsgd", "levels": 255}
 _RANDOM = {"kind": "random-sparsification", "keep": 0.6}
@@ -62,9 +73,14 @@ _BASE = {
 
 
 def audit_unlike_host(
-    rounds: int, *, suite: str = "pairs", every: int = 1, python: str = sys.executable
+    rounds: int,
+    *,
+    suite: str = "pairs",
+    every: int = 1,
+    python: str = sys.executable,
+    cpu: str = "without-avx",
 ) -> Counter[str]:
-    """Count `replies`, the `unequal` ones, those `beyond` the bound, and the `accused` ones.
+    """Count `replies`, and those that must be `exact`, are `unequal`, `beyond` τ, or `accused`.
 
     Args:
         rounds: The rounds of each experiment; a round has ten replies.
@@ -72,17 +88,21 @@ def audit_unlike_host(
             the digits; or a CNN on larger "images", whose gradients jump.
         every: The stride through the list of experiments.
         python: The interpreter of the other process.
+        cpu: The kernels of the other process.
     """
     command = [python, __file__, str(rounds), "--emit", str(every), "--suite", suite]
-    variables = os.environ | WITHOUT_AVX | {"PYTHONPATH": str(Path(comlad.__file__).parents[1])}
-    counts = Counter(replies=0, unequal=0, beyond=0, accused=0)
+    variables = os.environ | _CPUS[cpu] | {"PYTHONPATH": str(Path(comlad.__file__).parents[1])}
+    counts = Counter(replies=0, exact=0, unequal=0, beyond=0, accused=0)
     with (
         subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as other,
         threadpool_limits(1),
     ):
         assert other.stdout is not None
         for prepared in _experiments(rounds, suite, every):
-            verifier = Verifier(prepared.method)
+            claimed, own = pickle.load(other.stdout), _arithmetic(prepared)
+            is_match = claimed.fingerprint == own.fingerprint
+            is_exact = rounds_alike(prepared.method, claimed, own.build, is_match=is_match)
+            verifier = Verifier(prepared.method, () if is_exact else None)
             scale = verifier.first_scale(ServerState(0, prepared.initial_model()))
             bound = 2 * rounding_bound(prepared.objective, prepared.method.local.minibatches.size)
             counts["experiments"] += 1
@@ -90,6 +110,7 @@ def audit_unlike_host(
                 for case in pickle.load(other.stdout):
                     scale, reason, tolerance, *_ = verifier.verify(case, scale)
                     counts.update(replies=1, unequal=tolerance > 0, accused=bool(reason))
+                    counts["exact"] += is_exact
                     counts["beyond"] += tolerance > bound * scale
     return counts
 
@@ -138,8 +159,14 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
             yield prepare(read_experiment({**_BASE, **variant, "rounds": rounds}))
 
 
+def _arithmetic(prepared: Prepared) -> Arithmetic:
+    probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
+    return Arithmetic(probe.fingerprint(0), describe_build())
+
+
 def _emit(prepared: Prepared) -> None:
     """Run an experiment, and write the replies of each round to stdout, with both states."""
+    pickle.dump(_arithmetic(prepared), sys.stdout.buffer)
     simulation = Simulation(prepared)
     (auditor,) = simulation.session.hooks
     assert isinstance(auditor, Auditor)
@@ -164,6 +191,8 @@ if __name__ == "__main__":
         "--suite", choices=["pairs", "problems", "networks", "images"], default="pairs"
     )
     parser.add_argument("--python", default=sys.executable)
+    parser.add_argument("--cpu", choices=_CPUS, default="without-avx")
+    parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--emit", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.emit:
@@ -172,7 +201,13 @@ if __name__ == "__main__":
         for each in _experiments(options.rounds, options.suite, options.emit):
             _emit(each)
     else:
-        found = audit_unlike_host(options.rounds, suite=options.suite, python=options.python)
+        found = audit_unlike_host(
+            options.rounds,
+            suite=options.suite,
+            every=options.every,
+            python=options.python,
+            cpu=options.cpu,
+        )
         print(dict(found))
     print("devices:" if options.emit else "server:", describe_build(), file=sys.stderr)
     sys.exit(not options.emit and found["accused"] > 0)

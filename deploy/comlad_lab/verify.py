@@ -10,9 +10,18 @@ from random import SystemRandom
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.audit import Auditor, Case, KeptReplies, RoundAudit, Verifier, reassigned
+from comlad.audit import (
+    Auditor,
+    Case,
+    KeptReplies,
+    RoundAudit,
+    Verifier,
+    has_negligible_tolerance,
+    reassigned,
+    rounds_alike,
+)
 from comlad.config import error_context, require
-from comlad.engine import ServerState, array_digest, plan_round
+from comlad.engine import Arithmetic, ServerState, array_digest, describe_build, plan_round
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
 from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
@@ -55,9 +64,14 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
-        yield from _check_findings(directory, prepared, participation)
+        server = Arithmetic(build=summary["versions"]["build"])
+        is_alike = rounds_alike(prepared.method, server, describe_build(), is_match=False)
+        yield from _check_findings(directory, prepared, participation, is_alike)
         if rounds:
-            yield _check_rounds(directory, prepared, participation, rounds, summary["model_sha256"])
+            model = summary["model_sha256"]
+            yield _check_rounds(
+                directory, prepared, participation, rounds, model, is_alike=is_alike
+            )
 
 
 def _check_chain(file: Path) -> str:
@@ -103,9 +117,11 @@ def _digest(directory: Path, chain: str) -> str:
 
 
 def _check_findings(
-    directory: Path, prepared: Prepared, participation: Sequence[Participation]
+    directory: Path, prepared: Prepared, participation: Sequence[Participation], is_alike: bool
 ) -> Iterator[str]:
-    verifier, written = Verifier(prepared.method), read_findings(directory)
+    assert prepared.experiment.audit is not None
+    heterogeneous = (prepared.experiment.audit.heterogeneous or ()) if is_alike else None
+    verifier, written = Verifier(prepared.method, heterogeneous), read_findings(directory)
     for round, audit in enumerate(each.audit for each in participation):
         assert audit is not None
         for finding in audit.findings:
@@ -129,6 +145,9 @@ def _check_findings(
                 yield f"cannot be checked: {sentence}"
                 continue
             is_wrong = bool(verifier.verify(case, scale).reason)
+            if not (is_wrong or is_alike):
+                yield f"cannot be checked without the server's CPU type and builds: {sentence}"
+                continue
             _require(is_wrong, f"not confirmed, because the update is correct: {sentence}")
             yield f"confirmed: {sentence}"
     for finding in written:  # from rounds after the checkpoint at which the run ended
@@ -172,6 +191,8 @@ def _check_rounds(
     participation: Sequence[Participation],
     count: int,
     model: str,
+    *,
+    is_alike: bool,
 ) -> str:
     """Replay the whole run, since each model depends on the previous one."""
     assert prepared.experiment.audit is not None
@@ -185,6 +206,8 @@ def _check_rounds(
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
     else:
         session = Session(prepared)
+        if not is_alike or has_negligible_tolerance(prepared.method):
+            _auditor(session).heterogeneous.update(range(prepared.method.device_count))
         drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
         text = "the stored updates reproduce all models bit for bit; "
         replies, wrong = _replay_server(directory, session, participation, set(drawn))

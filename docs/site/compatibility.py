@@ -25,8 +25,8 @@ _TAIL = """\
 - **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
   they do not support [weights](weights.md).
 - **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
-- **Audits and rounding.** [Audits](audits.md) are refused if floating-point rounding could hide an
-  attack.
+- **Audits and rounding.** [Audits](audits.md) refuse a host that rounds differently from the server
+  if an attack could hide in that difference.
 - **Privacy and statistics.** With [privacy](privacy.md), devices report neither metrics nor feature
   scales, and a protected run requires `comlad-server` and `comlad-device --ledger`.
 """

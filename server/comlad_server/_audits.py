@@ -4,7 +4,7 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -12,8 +12,15 @@ from pathlib import Path
 
 from numpy.random import default_rng
 
-from comlad.audit import Auditor, RoundAudit, StateRequest, arithmetic_risk
-from comlad.engine import SILENCE_S
+from comlad.audit import (
+    Auditor,
+    RoundAudit,
+    StateRequest,
+    arithmetic_risk,
+    has_negligible_tolerance,
+    rounds_alike,
+)
+from comlad.engine import SILENCE_S, describe_build
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
 from comlad.runs import ByteCount, Direction, Finding
@@ -78,6 +85,7 @@ class Audits(ServerHook):
         # The duration of a round excludes audits, which an attacker could prolong.
         self._round_began, self._longest_round_s = math.inf, 0.0
         self._is_stopped = False
+        self._build = describe_build()
         # Attackers may know the seed, so the draws come from the operating system.
         auditor.generator = lambda _: default_rng(secrets.randbits(128))
         auditor.restart(findings := read_findings(directory))
@@ -96,16 +104,26 @@ class Audits(ServerHook):
             before = self._keys[device].devices if device in self._keys else named
             self._keys[device] = DeviceKey(call.serial_number, before & named)
 
-    def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
+    def admit(
+        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
+    ) -> None:
         """Refuse a process whose honest replies could fail an audit."""
         status = Status.FAILED_PRECONDITION
         if not claims.audited:
             reason = "this run is audited, but the device does not support audits"
             raise MessageError(reason, status, key="audited", code="missing")
-        if not has_same_arithmetic and (risk := arithmetic_risk(self._method)):
+        if rounds_alike(self._method, claims.arithmetic, self._build, is_match=has_same_arithmetic):
+            return
+        if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
+            self._auditor.heterogeneous.update(devices)
+        elif not self._auditor.heterogeneous.issuperset(devices):
+            ids = sorted({*self._auditor.heterogeneous, *devices})
+            fix = f", or start the server with audit.heterogeneous = {ids}"
+            if risk := arithmetic_risk(self._method):
+                fix = f" (audits cannot allow a tolerance, because {risk})"
             reason = (
-                "this host's floating-point results differ from the server's, and audits would "
-                f"accuse it because {risk}; use the same CPU type and library builds as the server"
+                "this host's floating-point results may differ from the server's, so its updates "
+                f"would fail audits; use the server's CPU type and builds, {self._build}{fix}"
             )
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
@@ -204,8 +222,8 @@ class Audits(ServerHook):
                 self._revoke(finding, key)
 
     def _revoke(self, finding: Finding, key: DeviceKey) -> None:
-        """Revoke a certificate after a wrong reply. A withheld state does not prove an attack."""
-        if self._auditor.settings.revoke and finding.kind == "wrong":
+        """Revoke a banned device's certificate; otherwise withholding a state would save it."""
+        if self._auditor.settings.revoke and finding.kind != "key":
             self._peers.revoke_caught(key.serial_number, finding)
 
     def _compute(self, audit: RoundAudit, states: dict[int, StateVectors | None]) -> None:

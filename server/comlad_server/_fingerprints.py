@@ -19,7 +19,7 @@ _QUICK_S = 0.001
 
 
 class Fingerprints:
-    """Computes the server's fingerprints. A device's fingerprint is unverified and only reported.
+    """Computes the server's fingerprints. A device's fingerprint is an unverified claim.
 
     With a large model and no audits, a build that has matched once is not checked again.
     """

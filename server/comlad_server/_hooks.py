@@ -1,6 +1,6 @@
 """Server hooks: features that need I/O at fixed points of a networked run, such as audits."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from comlad.runs import Totals
@@ -17,7 +17,9 @@ class ServerHook:
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Called when a stream joins, before it receives its Welcome."""
 
-    def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
+    def admit(
+        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
+    ) -> None:
         """Raise MessageError to refuse a process that has sent Ready."""
 
     def opening(self) -> None:

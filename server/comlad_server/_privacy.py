@@ -6,7 +6,7 @@ privacy again. Checkpoints and rounds.jsonl omit such rounds, so the count has i
 
 import os
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -49,7 +49,9 @@ class PrivacyBookkeeping(ServerHook):
         recorded = results.rounds + results.repeated_rounds
         self.sent = SentRounds(results.directory, recorded) if privacy.is_protected else None
 
-    def admit(self, claims: ReadyClaims, *, has_same_arithmetic: bool) -> None:
+    def admit(
+        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
+    ) -> None:
         if not claims.adds_noise:
             reason = "this run requires differential privacy, but the device does not add noise"
             status = Status.FAILED_PRECONDITION

@@ -259,7 +259,7 @@ class TrainingService:
             self._connections.note_arithmetic(event)
         is_same = event is not None and event["event"] == "arithmetic_match"
         for hook in self._connections.hooks:
-            hook.admit(claims, has_same_arithmetic=is_same)
+            hook.admit(stream.devices, claims, has_same_arithmetic=is_same)
         self._connections.claims.set_counts(stream.devices, claims)
         stream.set_model(claims.model_id)
         self._connections.set_ready(stream, claims.resume)

@@ -81,16 +81,16 @@ def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> N
 
 
 def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> None:
-    devices = HONEST["devices"] | {"byzantine": 1, "redraw": True, "per_round": 5}
+    devices = HONEST["devices"] | {"byzantine": [2, 3], "per_round": 5}
     audit = {"per_round": 5, "closing": 0}
-    prepared = prepare(
-        read_experiment(ATTACKED | {"rounds": 4, "devices": devices, "audit": audit})
-    )
+    attack = {"kind": "sign-flip", "schedule": {"rounds": [0], "turns": 2}}
+    changes = {"rounds": 4, "devices": devices, "audit": audit, "attack": attack}
+    prepared = prepare(read_experiment(ATTACKED | changes))
 
     summary = run_on_loopback(prepared, tmp_path / "networked", 5)
 
     simulated = run_simulated(prepared, tmp_path / "simulated", 5)
-    assert caught(summary)
+    assert caught(summary) == [(2, "wrong")]
     assert all(summary[key] == simulated[key] for key in ("model_sha256", "audit", "faults"))
 
 
@@ -124,10 +124,18 @@ def test_excludes_a_device_that_withholds_its_state(
         CommittedStates, "find", lambda own, i, digest: find(own, i, digest) if i else None
     )
 
-    summary = run_on_loopback(prepare(read_experiment(HONEST | DM21)), tmp_path, 5)
+    make_keys(keys := tmp_path / "keys", 5, groups=["0", "1-4"])
+
+    with loopback_server(HONEST | DM21, tmp_path, keys=keys) as server:
+        server.connect([0])
+        with server.devices([1, 2, 3, 4]):
+            summary = server.finish()
 
     assert [each["out"] for each in summary["audit"]["caught"]] == [False, False, True]
     assert caught(summary) == [(0, "unanswered")]
+    with loopback_server(HONEST, tmp_path / "later", keys=keys) as later:
+        assert "revoked" in str(later.connect([0]).exception(PATIENCE_S))
+        later.stop()
 
 
 def test_a_device_with_an_unknown_state_recovers(

@@ -23,7 +23,8 @@ from comlad.audit._settings import (
     needs_commitments,
     with_audit_defaults,
 )
-from comlad.audit._verifier import Case, Verdict, Verifier, arithmetic_risk
+from comlad.audit._tolerance import arithmetic_risk, has_negligible_tolerance, rounds_alike
+from comlad.audit._verifier import Case, Verdict, Verifier
 
 __all__ = [
     "COMMITMENT_BYTES",
@@ -43,11 +44,13 @@ __all__ = [
     "arithmetic_risk",
     "could_give",
     "expected_rounds",
+    "has_negligible_tolerance",
     "join_case",
     "needs_commitments",
     "reassigned",
     "reply_arrays",
     "reply_from_arrays",
+    "rounds_alike",
     "split_case",
     "with_audit_defaults",
 ]

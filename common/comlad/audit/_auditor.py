@@ -137,6 +137,7 @@ class Auditor(RoundHook):
         forced: Replaces the draw when a recorded run is replayed.
         findings: All failed audits.
         scale: S, the largest coordinate of all gradients that the auditor has computed.
+        heterogeneous: The devices that may round differently. A server adds to this set.
         committed: By device id, the digest of its private state after its last accepted reply,
             followed by the digest of the replacement if it has lost that state since.
 
@@ -161,13 +162,18 @@ class Auditor(RoundHook):
     ) -> None:
         self.settings, self.method, self.rounds = settings, method, rounds
         self._roster, self._copies = roster, copies
-        self.verifier, self.has_commitments = Verifier(method), needs_commitments(method.state)
+        self.heterogeneous = {*(settings.heterogeneous or ())}
+        self.verifier = Verifier(method, self.heterogeneous)
+        self.has_commitments = needs_commitments(method.state)
         key = run_generator(method.seed, Stream.AUDIT).bytes(16)
         seeded = device_generator(key, Purpose.SAMPLING, 0)
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
         self.forced: Collection[int] | None = None
         values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
         self.scale: float = values["scale"]
+        self.heterogeneous.update(values.get("heterogeneous", ()))
+        # By id of a device with a finding, the rounds of its last `forgive` passed audits.
+        self._passed = {int(i): list[int](each) for i, each in values.get("passed", {}).items()}
         self.committed: Mapping[int, tuple[bytes, ...]] = {
             int(device): tuple(map(bytes.fromhex, digests))
             for device, digests in values.get("committed", {}).items()
@@ -222,6 +228,8 @@ class Auditor(RoundHook):
     def state(self) -> HookState:
         committed = {str(i): [*map(bytes.hex, each)] for i, each in self.committed.items()}
         values = {"scale": self.scale, "findings": [*self.findings], "committed": committed}
+        values["heterogeneous"] = sorted(self.heterogeneous)
+        values["passed"] = {str(i): each for i, each in self._passed.items()}
         arrays = {} if self._last_model is None else {"last_model": self._last_model}
         unaudited = {}
         for device, case in self._unaudited.items():
@@ -242,6 +250,9 @@ class Auditor(RoundHook):
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
                 self._strike(device, round, "wrong", verdict.reason)
+            elif any(finding.device == device for finding in self.findings):
+                passed = [*self._passed.get(device, ()), round]
+                self._passed[device] = passed[-self.settings.forgive :]
         for device in audit.unanswered:
             self._strike(device, round, "unanswered", "it did not send its estimator state")
         for finding in self.findings[self._recorded :]:
@@ -301,6 +312,10 @@ class Auditor(RoundHook):
         earlier = [finding for finding in self.findings if finding.device == device]
         if any(finding.round == round for finding in earlier):  # the round is being repeated
             return
+        # Passed audits clear a strike, not time: a rarely drawn device could withhold forever.
+        passed = self._passed.get(device, [])
+        if kind == "unanswered" and len(passed) == self.settings.forgive:
+            earlier = [finding for finding in earlier if finding.round > passed[0]]
         count = 1 + sum(finding.kind == kind for finding in earlier)
         limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
         reason += f" ({count} of {limit} times)" if limit > 1 else ""

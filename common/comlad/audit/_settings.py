@@ -27,12 +27,17 @@ class Audit:
             from the aggregate instead of uniformly.
         strikes: The number of wrong replies after which a device is banned.
         unanswered: The number of ignored requests for its state after which a device is banned.
+        forgive: The number of audits that a device must pass until an ignored request no longer
+            counts against it.
+        heterogeneous: The ids of the devices whose hosts may round differently from the server's.
+            Their replies need only be close to the server's, which an attacker can exploit
+            (default: any device that claims so if the tolerance is negligible, otherwise none).
         closing: The length of the closing phase. In these last rounds each device is audited once
             more on average, and all are audited in the final round. A failed audit extends the run
             to at least this many further rounds. 0 disables both.
         reassign: With fixed tasks, let the other devices take turns at a banned device's subset.
             Every device then receives all data.
-        revoke: Revoke the certificate of a caught device, so that later runs refuse it too.
+        revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
         keep_replies: Write all replies to disk, for comlad verify --rounds.
     """
 
@@ -41,6 +46,8 @@ class Audit:
     by_distance: float = 0.5
     strikes: int = 1
     unanswered: int = 3
+    forgive: int = 5
+    heterogeneous: tuple[int, ...] | None = None
     closing: int = 10
     reassign: bool = True
     revoke: bool = True
@@ -54,6 +61,7 @@ class Audit:
         require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
         require(self.strikes >= 1, "strikes", self.strikes, "must be at least 1")
         require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
+        require(self.forgive >= 1, "forgive", self.forgive, "must be at least 1")
         require(self.closing >= 0, "closing", self.closing, "must be at least 0")
 
     def check(self, participants: int) -> None:

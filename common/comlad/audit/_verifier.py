@@ -1,18 +1,16 @@
 """Recompute one reply, and decide whether an honest device could have sent it.
 
-A false accusation is worse than a missed attack. A reply is wrong only if it fails three tests:
+A host with the server's arithmetic must pass the first of three tests. A host that may round
+differently (see `_tolerance`) must pass any one of them:
 
 1. It has exactly the bytes that the server computes.
 2. It comes from a vector within 2τ of the server's, where τ is the rounding bound times S.
 3. The same with a measured tolerance: the distance that the server's own vector moves when the
    model is perturbed by a few units in the last place. This covers effects that no bound does, such
    as a ReLU input that hosts round to opposite sides of 0, or local steps that amplify rounding.
-
-With a local optimizer only the first test applies, and hosts must have the server's arithmetic.
-AdamW turns a gradient that is pure rounding error into a full step, so no tolerance would be tight.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple, cast
@@ -21,13 +19,13 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.audit._commitments import SentReply, private_state, state_digest
-from comlad.audit._comparison import Vector, could_give, dense, is_built_in
+from comlad.audit._comparison import Vector, could_give, dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.engine import Assignment, DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import ESTIMATORS, LAST_MODEL, StateVectors
-from comlad.method import DeviceMethod, Method
+from comlad.estimators import LAST_MODEL, StateVectors
+from comlad.method import Method
 from comlad.rng import Stream, device_key, run_generator
 
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
@@ -96,12 +94,19 @@ class _Computed(NamedTuple):
 
 
 class Verifier:
-    """Verifies the replies to a method. It must be used by one thread at a time."""
+    """Verifies the replies to a method. It must be used by one thread at a time.
 
-    def __init__(self, method: Method) -> None:
+    Args:
+        method: The stages whose replies are recomputed.
+        heterogeneous: The devices that may round differently (default: all). With a local
+            optimizer none may, because AdamW turns a rounding error into a full step.
+    """
+
+    def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
         self._method, self._rounding = method, method.local.rounding
         self._is_exact = method.state.has_optimizer
         devices = range(method.device_count)
+        self._heterogeneous = devices if heterogeneous is None else heterogeneous
         self._groups = [DeviceGroup(method, (i,), (device_key(method.seed, i),)) for i in devices]
 
     @np.errstate(all="ignore")
@@ -116,11 +121,11 @@ class Verifier:
             if case.before is None:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
-        if self._is_exact:
+        scale, honest = max(scale, own.largest) if own.largest < _HUGE else scale, own.payload
+        if self._is_exact or case.device not in self._heterogeneous:
             return self._compare_exactly(case, own, scale)
         if not own.largest < _HUGE:
             return Verdict(scale)
-        scale, honest = max(scale, own.largest), own.payload
         if _has_bytes(honest, sent) and (
             not sent.after or state_digest(own.state_after(honest)) == sent.after
         ):
@@ -250,21 +255,6 @@ class Verifier:
         return self._method.compressors(plan.full_round, plan.starts_fresh())[0]
 
 
-def arithmetic_risk(method: DeviceMethod) -> str | None:
-    """The reason why an honest host that rounds differently could fail an audit, if any."""
-    if method.state.has_optimizer:
-        return "a local optimizer amplifies rounding errors"
-    if getattr(method.local.objective, "draws_randomly", False):
-        return "the network draws random numbers, which may differ between builds"
-    if getattr(method.local.objective, "has_half_precision", False):
-        return "the network computes with fewer than 32 bits, and rounds too coarsely"
-    if type(method.estimator) not in ESTIMATORS.builtin.values():
-        return "the effect of rounding on a custom estimator is unknown"
-    if not is_built_in(method.compressor):
-        return "the effect of rounding on a custom compressor is unknown"
-    return None
-
-
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:
     # Memoryviews are compared element by element, which is much slower than copying them.
     return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
@@ -312,6 +302,8 @@ def _describe(sent: Vector, honest: Vector) -> str:
     if norm(sent - factor * honest) < 1e-3 * norm(sent) and abs(factor - 1) > 0.01:
         return f"its reply is {factor:.4g} times the honest one"
     distance = norm(sent - honest) / norm(honest)
+    if not distance:
+        return "its reply has the honest values, but not the honest bytes"
     if distance > 9:
         return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
     return f"its reply differs from the honest one by {100 * distance:.3g}% in norm"

@@ -277,6 +277,12 @@ CONFLICTS = (
         "remove [audit] and use a robust aggregator",
     ),
     Conflict(
+        _REDRAW,
+        _AUDIT,
+        "every device would attack in some round, so audits would exclude them all",
+        "set devices.redraw = false; for occasional attacks, use attack.schedule",
+    ),
+    Conflict(
         _GPU,
         _AUDIT,
         "its floating-point rounding could make honest devices fail an audit",

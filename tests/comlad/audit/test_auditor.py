@@ -9,7 +9,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
-from comlad.audit import Auditor
+from comlad.audit import Auditor, RoundAudit
 from comlad.engine import Cohort, Roster, Tally
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
@@ -127,6 +127,34 @@ def test_goes_on_after_a_warning_in_the_last_round() -> None:
     simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": 1, "strikes": 2}))
 
     assert [finding.out for finding in findings(simulation)] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("withheld", "out"), [({1, 4, 7, 10}, None), ({1, 3, 4}, 4), ({1, 4, 6, 7}, 7)]
+)
+def test_passed_audits_clear_the_strikes_for_a_missing_state(
+    monkeypatch: pytest.MonkeyPatch, withheld: set[int], out: int | None, is_resumed: bool
+) -> None:
+    compute = RoundAudit.compute
+
+    def withhold(audit: RoundAudit, states: Any) -> None:
+        compute(audit, {**states, 0: None} if audit.plan.round in withheld else states)
+
+    monkeypatch.setattr(RoundAudit, "compute", withhold)
+    audit = {"per_round": 4, "closing": 0, "forgive": 2}
+    changes = {"rounds": 12, "audit": audit, "estimator": {"kind": "momentum"}}
+    prepared = audited("devices.byzantine=0", "devices.count=4", **changes)
+    simulation = Simulation(prepared)
+    for _ in range(4 * is_resumed):
+        simulation.record(simulation.run_round())
+    if is_resumed:
+        simulation = Simulation(prepared, snapshot=simulation.snapshot())
+
+    found = findings(simulation)
+
+    assert {each.round for each in found} == withheld
+    assert [each.round for each in found if each.out] == ([out] if out else [])
 
 
 def test_audits_each_round_at_the_start_and_after_a_catch() -> None:

@@ -10,13 +10,21 @@ from comlad.aggregation import (
     Mean,
     MeanOfSenders,
 )
-from comlad.audit import COMMITMENT_BYTES, Audit, Auditor, needs_commitments
+from comlad.audit import (
+    COMMITMENT_BYTES,
+    Audit,
+    Auditor,
+    arithmetic_risk,
+    has_negligible_tolerance,
+    needs_commitments,
+)
 from comlad.coding import DecodableCoding
-from comlad.config import error_context
+from comlad.config import error_context, require
 from comlad.datasets import (
     weights_by_samples,
 )
 from comlad.engine import HookState, Roster, RoundHook, ServerState
+from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.base import Feature
 from comlad.experiment._loaded import Loaded
@@ -36,6 +44,9 @@ class Audits(Feature):
     def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
         with error_context("[audit]"):
             self.settings.check(experiment.devices.participants)
+            ids, count = list(self.settings.heterogeneous or ()), experiment.devices.count
+            are_ids = all(0 <= device < count for device in ids)
+            require(are_ids, "heterogeneous", ids, f"must be device ids from 0 to {count - 1}")
         rounding = rounding_bound(objective, experiment.sampling.batch_size)
         return replace(experiment, audit=self.settings.resolved(experiment.device_state, rounding))
 
@@ -68,13 +79,20 @@ class Audits(Feature):
                     "updates; on slow links, reduce per_round, alert and closing, or use a robust "
                     "aggregator instead"
                 )
-        elif (bound := method.local.rounding) > 1e-3:
+        elif self.settings.heterogeneous and not has_negligible_tolerance(method):
             yield (
-                f"[audit] cannot distinguish attacks below {bound:.1e} of the largest gradient "
-                "from floating-point rounding; a smaller sampling.batch_size lowers this threshold"
+                "[audit] heterogeneous: these devices can shift every coordinate by at least "
+                f"{2 * method.local.rounding:.1e} of the largest gradient in each round without "
+                "failing an audit; list only devices whose hardware differs from the server's"
             )
 
     def adapt(self, run: Loaded, method: Method) -> Method:
+        if self.settings.heterogeneous and (risk := arithmetic_risk(method)):
+            message = (
+                f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
+                "hosts the server's CPU type and library builds"
+            )
+            raise ConfigError(message, key="audit.heterogeneous", code="conflict")
         return replace(method, trailer_bytes=COMMITMENT_BYTES * needs_commitments(method.state))
 
     def hooks(

@@ -1,0 +1,127 @@
+"""The rounding tolerance of audits, which an attacker cannot obtain by claiming other hardware."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import PATIENCE_S
+from expected_errors import raises
+from loopback import loopback_server, run_on_loopback
+from parity import run_simulated
+
+from comlad.engine import Arithmetic
+from comlad.experiment import Prepared, prepare, read_experiment, run_warnings
+from comlad.wire import Welcome
+from comlad_device.connection import ServerRefusedError
+from comlad_lab.verify import verify
+
+pytestmark = pytest.mark.integration
+
+ADAM = {"step": {"kind": "adam", "learning_rate": 0.01}}
+SIGN = {"compressor": {"kind": "scaled-sign"}, "estimator": {"kind": "ef14"}}
+MLP = {"problem": {"kind": "torch", "model": "mlp", "data": "digits", "split": "iid"}}
+LISTED = {"audit": {"per_round": 3, "closing": 0, "heterogeneous": [2]}}
+
+
+def experiment(**changes: Any) -> Prepared:
+    """Device 2 adds noise that is far below the tolerance."""
+    deviation = 1e-6 if "problem" in changes else 1e-14
+    tables = {
+        "rounds": 3,
+        "devices": {"count": 3, "byzantine": [2], "deadline_s": PATIENCE_S},
+        "problem": {"kind": "softmax-regression", "split": "iid"},
+        "aggregator": {"before": [{"kind": "arc"}]},
+        "attack": {"kind": "gaussian", "around": "own", "deviation": deviation},
+        "step": {"learning_rate": 0.1},
+        "audit": {"per_round": 3, "closing": 0},
+    }
+    return prepare(read_experiment(tables | changes))
+
+
+def caught(summary: dict[str, Any]) -> list[int]:
+    return [each["device"] for each in summary["audit"]["caught"]]
+
+
+def claim(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
+    """Make device 2 claim a different fingerprint or build."""
+    arithmetic = Welcome.arithmetic
+
+    def claimed(welcome: Welcome, local: Any) -> Arithmetic:
+        own = arithmetic(welcome, local)
+        fields = {"fingerprint": own.fingerprint, "build": own.build, **changes}
+        return Arithmetic(**fields) if 2 in welcome.devices else own
+
+    monkeypatch.setattr(Welcome, "arithmetic", claimed)
+
+
+@pytest.mark.parametrize("changes", [{}, ADAM, SIGN, pytest.param(MLP, marks=pytest.mark.torch)])
+def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
+    tmp_path: Path, changes: dict[str, Any]
+) -> None:
+    prepared = experiment(**changes)
+
+    with loopback_server(prepared, tmp_path) as server, server.devices([0, 1]):
+        server.connect([2])
+        summary = server.finish()
+
+    assert caught(summary) == caught(run_simulated(prepared, tmp_path / "simulated")) == [2]
+    assert list(verify(server.out))[1].startswith("confirmed: device 2")
+
+
+@pytest.mark.parametrize("claimed", [{"fingerprint": bytes(32)}, {"build": "numpy 1.26.0"}])
+@pytest.mark.parametrize("changes", [ADAM, SIGN])
+def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: Any, claimed: Any
+) -> None:
+    claim(monkeypatch, **claimed)
+
+    with loopback_server(experiment(**changes), tmp_path) as server:
+        with pytest.raises(ServerRefusedError, match="can turn a rounding error into a full"):
+            server.connect([2]).result(PATIENCE_S)
+        server.stop()
+    with raises("conflict", "audit.heterogeneous"):
+        run_warnings(experiment(**changes | LISTED))
+
+
+def test_allows_different_arithmetic_in_float64_with_sgd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claim(monkeypatch, fingerprint=bytes(32))
+
+    assert not caught(run_on_loopback(experiment(), tmp_path))
+    with loopback_server(experiment(audit={"heterogeneous": []}), tmp_path / "strict") as server:
+        with pytest.raises(ServerRefusedError, match=r"audit.heterogeneous = \[2\]"):
+            server.connect([2]).result(PATIENCE_S)
+        server.stop()
+
+
+@pytest.mark.torch
+def test_only_the_operator_grants_the_tolerance_in_float32(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claim(monkeypatch, fingerprint=bytes(32))
+
+    with loopback_server(experiment(**MLP), tmp_path) as server:
+        with pytest.raises(ServerRefusedError, match=r"audit.heterogeneous = \[2\]"):
+            server.connect([2]).result(PATIENCE_S)
+        server.stop()
+    summary = run_on_loopback(experiment(**MLP | LISTED), tmp_path / "listed")
+
+    assert not caught(summary)
+    assert any(
+        "can shift every coordinate" in each for each in run_warnings(experiment(**MLP | LISTED))
+    )
+
+
+def test_refuses_to_list_a_device_that_does_not_exist() -> None:
+    with raises("invalid-value", "audit.heterogeneous"):
+        experiment(audit={"heterogeneous": [3]})
+
+
+def test_a_different_host_does_not_confirm_a_tiny_difference(tmp_path: Path) -> None:
+    summary = run_simulated(experiment(**ADAM), tmp_path)
+    file = tmp_path / "summary.json"
+    file.write_text(json.dumps(summary | {"versions": {"build": "numpy 1.26.0"}}))
+
+    assert list(verify(tmp_path))[1].startswith("cannot be checked without the server's CPU")
