@@ -30,6 +30,7 @@ from comlad.experiment import (
 )
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
+from comlad_device._final_model import FinalModel
 from comlad_server._server import ServerOptions, serve
 
 __all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
@@ -161,6 +162,8 @@ class LoopbackServer:
         client = Client(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
+        if self._prepared.reporting.keys() & {*group}:
+            client.reports, client.final = True, FinalModel()
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, ExternalAttack)

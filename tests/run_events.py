@@ -17,7 +17,7 @@ Event = dict[str, Any]
 CLAIMED = {
     "samples": {"1": 10**12, "2": 80},
     "held_out": {"2": 20},
-    "metrics": [{"device": 2, "round": 0, "loss": 0.25, "accuracy": 0.75}],
+    "reports": {"2": {"round": 0, "metrics": {"loss": 0.25, "accuracy": 0.75}}},
 }
 
 
@@ -95,7 +95,7 @@ def metric_labels() -> dict[str, set[str]]:
     """The labels of each metric that a server can have."""
     audit = AuditRecord((1,), (Finding(1, 1, "wrong", "zeros"),), 0, "", ())
     tracker = tracker_after(
-        round_event(0, 3, accuracy=0.5, claimed=CLAIMED, **STALE_ROUNDS[0]),
+        round_event(0, 3, accuracy=0.5, claimed=CLAIMED, sites={"loss": 0.25}, **STALE_ROUNDS[0]),
         {
             "event": "round",
             "record": replace(

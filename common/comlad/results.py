@@ -17,7 +17,7 @@ __all__ = ["data_frame", "load"]
 def load(*directories: str | Path) -> "DataFrame":
     """Load runs (one row per round) or studies (one row per run).
 
-    Runs have the column `run` (the directory) and the columns of `comlad.runs.Totals.row`. Studies
+    Runs have the column `run` (the directory) and those of `comlad.runs.RunReader.rows`. Studies
     have the column `study` and the columns of results.csv. Missing and non-finite values are NaN.
 
     Args:
@@ -45,8 +45,7 @@ def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
 
 
 def _run_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
-    run = RunReader(Path(directory))
-    return ({"run": str(directory), **run.totals.row(record)} for record in run.read())
+    return ({"run": str(directory), **row} for row in RunReader(Path(directory)).rows())
 
 
 def _study_rows(directory: str | Path) -> Iterator[dict[str, Any]]:

@@ -12,7 +12,6 @@ from comlad.audit import Auditor
 from comlad.engine import RoundHook
 from comlad.errors import RoundError
 from comlad.experiment import Prepared
-from comlad.prediction import describe_model
 from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_deploy.processes import Watch
@@ -82,6 +81,8 @@ def run_inprocess(
                 results.add_round(record)
                 watch({"event": "round", **record.progress()})
                 save_checkpoint()
+            save_checkpoint(at_the_end=True)  # a resumed run receives the final reports again
+            simulation.finish()
         except RoundError as error:
             session.failure = error
         except BaseException as error:
@@ -92,9 +93,7 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             seconds = seconds_before + time.perf_counter() - started
             summary = session.summary("inprocess", seconds, versions())
-            model, buffers = session.recorded_model, session.recorded_buffers
-            description = describe_model(prepared, model)
-            results.finish(summary, model, prepared.objective, description, buffers)
+            results.finish_run(prepared, session, summary)
     if session.failure is not None:
         raise session.failure
     return summary

@@ -11,12 +11,14 @@ from importlib.util import find_spec
 from threading import Event, Thread
 from typing import Any
 
+from comlad.runs import describe_metrics, site_metrics
+
 # Updates the display with the number of finished steps and a description.
 Show = Callable[[int, str], object]
 
 _REFRESH_S = 0.2
 _LINE_S = 30.0
-_FORMATS = {"loss": ".4g", "accuracy": ".3f", "perplexity": ".4g"}
+_FORMATS = {"loss": ".4g", "held_out_loss": ".4g", "accuracy": ".3f", "perplexity": ".4g"}
 
 
 @contextmanager
@@ -40,6 +42,8 @@ def progress(
             for metric in filter(values.__contains__, _FORMATS):
                 value = math.nan if values[metric] is None else values[metric]
                 texts[metric] = f"{metric} {value:{_FORMATS[metric]}}"
+            if sites := event.get("sites"):
+                texts["sites"] = ", ".join(describe_metrics(site_metrics(sites))[:3])
             show(done, ", ".join(texts.values()))
 
     def show_evaluation(record: logging.LogRecord) -> bool:

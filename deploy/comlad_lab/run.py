@@ -97,16 +97,15 @@ def run_file(
         with error_context("--replay"):
             recorded = participation_in(replay, experiment.devices.count, experiment.rounds)
         undecoded = undecoded_in(replay, experiment.rounds)
-    if report and (engine != "processes" or data is None):
-        message = "--report requires --data and --engine processes"
+    if report and data is None:
+        message = "--report requires --data"
         raise ConfigError(message, key="--report", code="conflict")
     if keys is not None and engine != "processes":
         raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")
     if data is not None and recorded is not None:
         prepared = with_recorded_data(prepared, data, recorded)
     elif data is not None:
-        honest, _ = process_groups(experiment.devices, experiment.seed, per_process)
-        prepared = with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
+        prepared = with_local_data(prepared, data, report=report)
     check_and_warn(prepared, is_replay=recorded is not None)
     if not as_json:
         _print_setup(prepared)
@@ -140,6 +139,12 @@ def run_file(
                 logger.warning("%s", difference)
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, directory))
     check_steps(summary)
+
+
+def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
+    """Load the devices' own data; with `report`, honest devices hold out samples to report on."""
+    honest, _ = process_groups(prepared.experiment.devices, prepared.experiment.seed, 1)
+    return with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
 
 
 def check_and_warn(prepared: Prepared, *, is_replay: bool = False) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from comlad.config import write_ids
 from comlad.privacy import describe_guarantee
-from comlad.runs import describe_audits, printable, readable_bytes
+from comlad.runs import describe_audits, describe_metrics, printable, readable_bytes
 
 _MAX_RECALLS = 10
 _MAX_STRAGGLERS = 4
@@ -76,10 +76,15 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         initial, final = summary["loss"]["initial"], summary["loss"]["final"]
         end = "not finite" if final is None else f"{final:.6g}"
         when = f" after {summary['evaluated']} rounds" if "evaluated" in summary else ""
-        lines.append(f"  loss      {initial:.6g} -> {end}{when}")
+        held_out = summary.get("metrics", {}).get("held_out_loss")
+        more = "" if held_out is None else f"; held-out {held_out:.6g}"
+        lines.append(f"  loss      {initial:.6g} -> {end}{when}{more}")
     else:
         lines.append("  loss      not measured: the server has no test samples")
-    metrics = summary.get("metrics", {}) | {"accuracy": summary.get("accuracy")}
+    metrics = summary.get("metrics", {}) | {
+        "accuracy": summary.get("accuracy"),
+        "held_out_loss": None,
+    }
     lines += describe_scores(metrics, summary.get("recall", {}))
     if isinstance(limit := summary["experiment"]["evaluation"]["samples"], int):
         lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
@@ -143,10 +148,30 @@ def _budget(summary: Mapping[str, Any]) -> Rows:
         yield "", f"devices that also stopped early: {write_ids(others)}"
 
 
+def _sites(summary: Mapping[str, Any]) -> Rows:
+    sites = summary["sites"]
+    when = "" if sites["rounds"] == summary["rounds"] else f" after {sites['rounds']} rounds"
+    yield "sites", ", ".join(map(printable, describe_metrics(sites["metrics"]))) + when
+
+
+def _final_model(summary: Mapping[str, Any]) -> Rows:
+    final = summary["final_model"]
+    text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
+    yield "sent", text + f"; not confirmed: {write_ids(final['missing'])}" * bool(final["missing"])
+
+
+_BEST = "{metric} {value:.6g} after {rounds} rounds; saved in best/"
+_EARLY = "early: no better model in {patience} evaluations"
 _SKIPPED = "{rounds} rounds without a step; last reason: {last}"
 
 # The optional entries of summary.json in printing order, and the function that describes each.
 _SECTIONS: dict[str, Callable[[Mapping[str, Any]], Rows]] = {
+    "sites": _sites,
+    "best": lambda summary: [("best", _BEST.format(**summary["best"]))],
+    "stopped_early": lambda summary: [
+        ("stopped", _EARLY.format(**summary["experiment"]["evaluation"]))
+    ],
+    "final_model": _final_model,
     "weights": lambda summary: [("weights", text) for text in summary["weights"]["warnings"]],
     "skipped": lambda summary: [("skipped", _SKIPPED.format(**summary["skipped"]))],
     "decode_failed": lambda summary: [("decoding", f"failed in {summary['decode_failed']} rounds")],

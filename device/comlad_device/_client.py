@@ -14,7 +14,6 @@ from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
 from comlad.audit import CommittedStates, StateRequest, needs_commitments
-from comlad.compression import Payload
 from comlad.config import write_ids
 from comlad.datasets import open_columns
 from comlad.engine import (
@@ -29,12 +28,14 @@ from comlad.engine import (
     device_messages,
 )
 from comlad.errors import ConfigError, MessageError, Status
+from comlad.experiment import HeldOutEvaluator
 from comlad.privacy import NoisyGradients
 from comlad.process.congestion import AUTO
 from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     PROCESS_KEY_BYTES,
+    DatasetDigest,
     ModelCopy,
     ModelMismatchError,
     ReadyClaims,
@@ -44,24 +45,28 @@ from comlad.wire import (
     decode_welcome,
     encode_join,
     encode_ready,
+    encode_report,
     parse_response,
     state_chunks,
     with_scaled_problem,
 )
 from comlad_device._budget import within_budget
 from comlad_device._datasets import Datasets
+from comlad_device._final_model import FinalModel
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
-from comlad_device._pending_reply import PendingReply
+from comlad_device._pending_reply import Computed, PendingReply
 from comlad_device._protection import Protection, check_privacy, recorded_run
-from comlad_device._reporter import Reporter
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_estimator_state
 from comlad_device._slowdown import Slowdown
 from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
 from comlad_device._transfer_log import TransferLog
-from comlad_device.connection import Connector, ServerRefusedError, is_transient
+from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 
 logger = logging.getLogger(__name__)
+
+# The time for which a process that has the final model tries to reach the server again.
+_CONFIRM_S = 30.0
 
 
 class _Joined(NamedTuple):
@@ -70,6 +75,7 @@ class _Joined(NamedTuple):
     decoder: RoundDecoder
     group: DeviceGroup
     claims: ReadyClaims
+    welcome: Welcome
 
 
 class _UnknownStateError(Exception):
@@ -91,7 +97,8 @@ class Client:
         connect_timeout_s: The time to wait for an unreachable server (default: forever).
         code: Directories that contain the experiment's Python files.
         data: The path pattern of the devices' local data; None if the server sends the data.
-        reports: If true, devices hold out some samples, and report loss and accuracy on them.
+        reports: If true, devices hold out some samples, and report their metrics on them.
+        final: Asks for the final model, which the local update's `evaluator` then receives.
         keepalive_s: The time between pings on an idle connection.
         max_outage_s: The time without an answer after which a connection is given up.
         state: The directory that preserves the devices' states across restarts. "auto" uses
@@ -121,6 +128,7 @@ class Client:
     datasets: Datasets = field(default_factory=Datasets)
     slowdown: Slowdown = field(default_factory=Slowdown)
     congestion: str = AUTO
+    final: FinalModel | None = None
     # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
@@ -132,7 +140,6 @@ class Client:
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
-    _reporter: Reporter | None = None
     _protect: Protection = field(default_factory=Protection)
     _history: StateHistory = field(default_factory=StateHistory)
     _files: StateFiles | None = None
@@ -152,6 +159,11 @@ class Client:
             with recorded_run(self.ledger):
                 try:
                     rounds = await self._train_until_over()
+                except NoServerError:
+                    if self.final is None or self.final.rounds is None:
+                        raise
+                    logger.warning("received the final model, but could not confirm it")
+                    rounds = self.final.rounds
                 finally:
                     await self._pending.discard()  # its computation uses the ledger and the files
             if self._files is not None and self.state == "auto":
@@ -179,6 +191,8 @@ class Client:
                     if not is_transient(error) and not is_taken:
                         reason = f"{error.code().name}: {error.details()}"
                         raise ServerRefusedError(reason) from error
+                    if self.final is not None and self.final.rounds is not None:
+                        connector.limit_wait(_CONFIRM_S)
                     hint = " (stop the other process, or wait if its host is down)" * is_taken
                     connector.failed(f"{error.details()}{hint}", kind=error.code())
                 except (_UnknownStateError, ModelMismatchError) as error:
@@ -189,7 +203,10 @@ class Client:
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
         """Join the run on a new stream, reply to its rounds, and return their number."""
         async with TrainStream(channel) as stream:
-            await stream.write([encode_join(self.devices, self._process_key)])
+            wants_model = self.final is not None
+            await stream.write(
+                [encode_join(self.devices, self._process_key, wants_model=wants_model)]
+            )
             response = parse_response(await stream.read())
             if response.WhichOneof("event") == "finished":  # the run ended without these devices
                 return response.finished.rounds
@@ -227,6 +244,10 @@ class Client:
                     await stream.write(state_chunks(StateRequest(device, digest), state))
                 case pb.Rejection() as rejection:
                     self._on_rejection(rejection)
+                case pb.FinalModel() if self.final is not None:
+                    run = joined.welcome, joined.group.method.local
+                    report = await self.final.receive(channel, self._token, event, *run)
+                    await stream.write([report])
                 case pb.Finished(rounds=count):
                     await stream.wait_closed()  # the server counts the bytes until then
                     return count
@@ -235,20 +256,22 @@ class Client:
     async def _answer(
         self, channel: grpc.aio.Channel, stream: TrainStream, group: DeviceGroup
     ) -> None:
-        """Compute and send the reply to the round, followed by any finished report."""
+        """Compute and send the reply to the round."""
         assignment = self._assignment
         assert assignment is not None
         group = group.of_slots(assignment.slots)
         try:
             states = await self._states_before(channel, group, assignment)
         except RoundClosedError:  # an empty reply asks for the next round
-            self._pending.start(assignment, list)
+            self._pending.start(assignment, Computed)
         else:
-            self._pending.start(assignment, partial(self._compute, group, assignment, states))
+            compute, evaluator = (
+                partial(self._compute, group, assignment, states),
+                group.method.local.evaluator,
+            )
+            self._pending.start(assignment, compute, may_block=evaluator is not None)
         self._assignment = None
-        if await self._pending.send(stream) and self._reporter is not None:
-            await stream.write(self._reporter.take())
-            self._reporter.start(assignment)
+        await self._pending.send(stream)
 
     async def _resume(
         self, stream: TrainStream, connector: Connector, joined: _Joined, offer: Resume
@@ -297,7 +320,8 @@ class Client:
         welcome.local.load()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
         self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
-        arrays = self._own_data.arrays or await self.datasets.get(channel, welcome)
+        digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
+        arrays = self._own_data.arrays or await self.datasets.get(channel, welcome.token, digest)
         group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         group = self._protect(welcome, group, arrays)
         claims = self._own_data.claims(welcome, arrays)
@@ -320,10 +344,13 @@ class Client:
         if not self._has_loaded:
             self._load_history(welcome)
         if self.reports:
-            self._reporter = Reporter(welcome, self._own_data.held_out)
+            every = welcome.evaluation_every
+            evaluator = HeldOutEvaluator(welcome.problem, self._own_data.held_out, every)
+            local = replace(group.method.local, evaluator=evaluator)
+            group = replace(group, method=replace(group.method, local=local))
         dtype, buffers = group.method.local.objective.dtype, group.method.initial_buffers
         decoder = RoundDecoder(welcome, dtype, self._model, buffers)
-        return _Joined(decoder, group, claims)
+        return _Joined(decoder, group, claims, welcome)
 
     def _load_history(self, welcome: Welcome) -> None:
         """Continue from the states that an earlier process has saved for this run."""
@@ -363,8 +390,8 @@ class Client:
 
     def _compute(
         self, group: DeviceGroup, assignment: Assignment, before: DeviceStates
-    ) -> Sequence[Payload | None]:
-        """Compute the devices' payloads, and save their new states. This may run in a thread."""
+    ) -> Computed:
+        """Compute the devices' payloads and metrics, and save their states; may run in a thread."""
         local = group.method.local
         steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
         with self.slowdown.computing(steps):
@@ -379,7 +406,12 @@ class Client:
             self._files.save(self._history)
         for hook in self._hooks:
             payloads = hook(group.devices, payloads, before, after)
-        return payloads
+        if (evaluator := local.evaluator) is None:
+            return Computed(payloads)
+        round, model, buffers = assignment.round, assignment.model, assignment.buffers
+        own = {i: evaluator.round_metrics(i, round, model, buffers) for i in group.devices}
+        metrics = [own.get(device, {}) for device in self.devices]
+        return Computed(payloads, encode_report(round, metrics) if any(metrics) else b"")
 
     def _on_rejection(self, rejection: pb.Rejection) -> None:
         round, reason = rejection.round, rejection.reason

@@ -16,7 +16,7 @@ import grpc.aio
 
 from comlad.errors import MessageError
 from comlad.problems import Arrays
-from comlad.wire import Welcome, decode_dataset
+from comlad.wire import DatasetDigest, decode_dataset
 from comlad_device._rpc import fetch_dataset
 
 logger = logging.getLogger(__name__)
@@ -32,23 +32,26 @@ class Datasets:
     Args:
         cache: The cache directory; "auto" follows the XDG Base Directory Specification, and None
             disables the cache. If it fails, a warning is logged and downloads continue in memory.
+        what: The name of the download in log messages.
     """
 
-    def __init__(self, cache: Path | Literal["auto"] | None = None) -> None:
-        self._cache = cache
+    def __init__(self, cache: Path | Literal["auto"] | None = None, what: str = "dataset") -> None:
+        self._cache, self._what = cache, what
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
         self._received = bytearray()
         self._arrays: Arrays | None = None
 
-    async def get(self, channel: grpc.aio.Channel, welcome: Welcome) -> Arrays:
-        """Return the dataset that Welcome describes, downloading only the missing bytes.
+    async def get(
+        self, channel: grpc.aio.Channel, token: bytes, announced: DatasetDigest
+    ) -> Arrays:
+        """Return the dataset that the server has announced, downloading only the missing bytes.
 
         Raises:
             AioRpcError: The download failed. The next call continues it.
-            MessageError: The server's dataset is malformed or does not match Welcome.
+            MessageError: The server's dataset is malformed or does not match its digest.
         """
-        digest, size = welcome.dataset_sha256, welcome.dataset_bytes
+        size, digest = announced
         if not _FILE_NAME.fullmatch(name := f"{digest.hex()}-{size}"):
             raise MessageError("the dataset's digest is not a SHA-256", key="dataset_sha256")
         if name != self._name:
@@ -57,9 +60,10 @@ class Datasets:
             if size and not self._received:
                 self._open(size)
             if 0 < (offset := len(self._received)) < size:
-                logger.info("continuing the dataset at %.2f of %.2f MB", offset / 1e6, size / 1e6)
+                text = "continuing the %s at %.2f of %.2f MB"
+                logger.info(text, self._what, offset / 1e6, size / 1e6)
             if offset < size:
-                async for chunk in fetch_dataset(channel, welcome, offset):
+                async for chunk in fetch_dataset(channel, token, announced, offset, self._what):
                     self._received += chunk
                     self._save()
             data, self._received = bytes(self._received), bytearray()

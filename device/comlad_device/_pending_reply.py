@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -20,6 +20,14 @@ from comlad_device._transfer_log import TransferLog
 
 _Payloads = Sequence[Payload | None]
 
+
+class Computed(NamedTuple):
+    """The payload of each participating device, and the encoded Report that precedes them."""
+
+    payloads: _Payloads = ()
+    report: bytes = b""
+
+
 # A computation runs in a thread if the previous one of its kind took longer than this. The process
 # can then tell the server that it is working, and reconnect in the meantime.
 _LONG_COMPUTATION_S = 0.5
@@ -31,7 +39,7 @@ class PendingReply:
     """The reply to the latest round of a device process, from its computation to its delivery."""
 
     def __init__(self) -> None:
-        self._reply: tuple[Assignment, asyncio.Future[_Payloads]] | None = None
+        self._reply: tuple[Assignment, asyncio.Future[Computed]] | None = None
         self._seconds: dict[bool, float] = {}  # of the last computation, by `full_round`
 
     @property
@@ -39,19 +47,24 @@ class PendingReply:
         """The plan that the reply belongs to; None if there is no reply."""
         return None if self._reply is None else self._reply[0].plan_id
 
-    def start(self, assignment: Assignment, compute: Callable[[], _Payloads]) -> None:
-        """Start computing a reply. The previous one must have been discarded."""
+    def start(
+        self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
+    ) -> None:
+        """Start computing a reply. The previous one must have been discarded.
+
+        `may_block` means that the computation may take much longer than the previous one.
+        """
         loop = asyncio.get_running_loop()
         timed = partial(self._timed, compute, assignment.full_round)
-        if self._seconds.get(assignment.full_round, math.inf) > _LONG_COMPUTATION_S:
+        if may_block or self._seconds.get(assignment.full_round, math.inf) > _LONG_COMPUTATION_S:
             payloads = loop.run_in_executor(None, self._in_thread, timed)
         else:
             payloads = loop.create_future()
             payloads.set_result(timed())
         self._reply = replace(assignment, model=np.empty(0)), payloads  # lets the model be freed
 
-    async def send(self, stream: TrainStream, offset: int = 0) -> bool:
-        """Send the reply from byte `offset` on; return False if the stream ends before it is ready.
+    async def send(self, stream: TrainStream, offset: int = 0) -> None:
+        """Send the reply from byte `offset` on, unless the stream ends before it is ready.
 
         Raises:
             MessageError: The server has asked for an offset beyond the end of the reply.
@@ -62,17 +75,18 @@ class PendingReply:
             events: list[asyncio.Future[Any]] = [payloads, stream.ended]
             await asyncio.wait(events, timeout=_WORKING_S, return_when=asyncio.FIRST_COMPLETED)
             if stream.ended.done():
-                return False
+                return
             if not payloads.done():
                 await stream.write([WORKING])
         if payloads.exception() is not None:
             self._reply = None  # so that `discard` does not raise it again
-        result = payloads.result()
+        result, report = payloads.result()
+        if report and not offset:  # otherwise the server already has it
+            await stream.write([report])
         try:
             await stream.write(_logged(reply_messages(assignment, result, offset), result, offset))
         except ValueError as error:
             raise MessageError(f"Welcome.resume: {error}", key="offset") from error
-        return True
 
     async def discard(self) -> None:
         """Forget the reply. A computation cannot be interrupted, so this waits for its end."""
@@ -80,11 +94,11 @@ class PendingReply:
             (_, payloads), self._reply = self._reply, None
             await payloads
 
-    def _in_thread(self, compute: Callable[[], _Payloads]) -> _Payloads:
+    def _in_thread(self, compute: Callable[[], Computed]) -> Computed:
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         return compute()
 
-    def _timed(self, compute: Callable[[], _Payloads], is_full: bool) -> _Payloads:
+    def _timed(self, compute: Callable[[], Computed], is_full: bool) -> Computed:
         started = time.monotonic()
         payloads = compute()
         self._seconds[is_full] = time.monotonic() - started

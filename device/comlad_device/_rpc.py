@@ -13,7 +13,7 @@ from comlad.engine import Assignment, DeviceGroup
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_estimator_state, estimator_state_bound
+from comlad.wire import DatasetDigest, decode_estimator_state, estimator_state_bound
 from comlad_device._diagnosis import is_error_page
 from comlad_device._transfer_log import TransferLog
 
@@ -99,12 +99,13 @@ class RoundClosedError(Exception):
     """The server has closed the round for which an estimator state was requested."""
 
 
-def fetch_dataset(channel: grpc.aio.Channel, welcome: Welcome, offset: int) -> AsyncIterator[bytes]:
+def fetch_dataset(
+    channel: grpc.aio.Channel, token: bytes, digest: DatasetDigest, offset: int, what: str
+) -> AsyncIterator[bytes]:
     """Yield the dataset's chunks from `offset` on; raise MessageError if it is too large."""
-    size, digest = welcome.dataset_bytes, welcome.dataset_sha256
-    request = pb.FetchDatasetRequest(sha256=digest, token=welcome.token, offset=offset)
-    log = TransferLog("downloading the dataset", size, offset)
-    return _fetch(channel, "FetchDataset", request, size - offset, log)
+    request = pb.FetchDatasetRequest(sha256=digest.sha256, token=token, offset=offset)
+    log = TransferLog(f"downloading the {what}", digest.size, offset)
+    return _fetch(channel, "FetchDataset", request, digest.size - offset, log)
 
 
 async def fetch_estimator_state(

@@ -46,9 +46,11 @@ def main(arguments: list[str] | None = None) -> None:
         "--report",
         action="store_true",
         help="hold out part of --data (20%% unless the experiment sets held_out), and send the "
-        "server the sample counts and the held-out loss and accuracy; by default, only updates and "
+        "server the sample counts and the held-out metrics; by default, only updates and "
         "rounded column statistics are sent",
     )
+    text = "download the final model, and save it in this directory as the server does"
+    parser.add_argument("--save", type=Path, metavar="DIR", help=text)
     add = parser.add_argument_group("differential privacy").add_argument
     add(
         "--ledger",
@@ -67,7 +69,10 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _client_with_privacy(options: argparse.Namespace) -> "Client":
+    from comlad_device._final_model import FinalModel
+
     client = honest_client(options)
+    client.final = FinalModel(options.save) if options.save or options.report else None
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
     client.ledger = open_ledger(options, client.devices)
     return client
@@ -208,6 +213,10 @@ def run_program(
             reason = describe_exception(error)
         report_error(program, reason, options.log_format)
         sys.exit(ATTACK_FAILED if isinstance(error, AttackError) else 1)
+    if (final := client.final) is not None and final.directory and final.rounds is None:
+        reason = "the run has ended, and the server no longer sends its final model"
+        report_error(program, f"{reason}; ask its operator for the files", options.log_format)
+        sys.exit(1)
     logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
 
 

@@ -116,6 +116,10 @@ class Connector:
             self._was_admitted = self._is_admitted = True
             self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
 
+    def limit_wait(self, seconds: float) -> None:
+        """Give up on an unreachable server after at most this long from now on."""
+        self._connect_timeout_s = min(self._connect_timeout_s or seconds, seconds)
+
     def failed(self, reason: str, kind: object = None) -> None:
         """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
         if is_error_page(reason):

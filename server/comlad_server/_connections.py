@@ -3,12 +3,13 @@
 import asyncio
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from comlad.config import PeerIdentity
 from comlad.engine import Roster
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
-from comlad.runs import ByteCount, ClaimedMetrics, Direction
+from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.wire import (
     WORKING,
@@ -17,11 +18,13 @@ from comlad.wire import (
     encode_finished,
     ends_reply,
     is_empty_reply,
+    parse_report,
 )
 from comlad_server._device_claims import Claims
 from comlad_server._dispatch import Dispatcher
 from comlad_server._events import Event, FaultEvents, Observer
 from comlad_server._exchanges import Exchange, is_same_key
+from comlad_server._final_model import FinalModel
 from comlad_server._hooks import ServerHook
 from comlad_server._late_devices import LateDevices
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit
@@ -34,6 +37,8 @@ from comlad_server.checkpoints import ServerTotals
 _SUSPENSION_S = 1.0, 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
+# The time for which the summary waits if all devices that need the final model are disconnected.
+_RETURN_S = 5.0
 
 
 class Connections:
@@ -57,6 +62,7 @@ class Connections:
         self.ready_devices: set[int] = set()  # the ids of the devices on these streams
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
+        self.final = FinalModel()
         self.late = LateDevices(observe)
         self.traffic = TrafficCounter(totals.setup, observe, links)
         self._totals, self._observe, self._byte_count = totals, observe, self.traffic.current
@@ -172,6 +178,9 @@ class Connections:
         self._streams.update(dict.fromkeys(stream.devices, stream))
         self._tokens[stream.token] = stream
         self.traffic.add(stream)
+        self.final.joined(stream)
+        if self.final.is_due(stream):
+            self._changed.set()
         for device in stream.devices:
             self.roster.readmit(device)
         return self.dispatcher.joined(stream)
@@ -191,17 +200,23 @@ class Connections:
         if self._checkpoints:
             stream.send_checkpoints(self._checkpoints)
         self.dispatcher.ready(stream, resume)
+        self.final.offer(stream)
         self._changed.set()
 
-    def receive_report(self, stream: Stream, size: int, metrics: list[ClaimedMetrics]) -> None:
-        """Receive a Report of `size` bytes; raises MessageError if it is out of order."""
-        self._byte_count().add_message(Direction.UP, [stream.devices], size)
-        if metrics[0].round <= stream.last_reported:
-            reason = f"the Report for round {metrics[0].round} follows round {stream.last_reported}"
+    def receive_report(self, stream: Stream, data: bytes) -> None:
+        """Receive a Report; raises MessageError if it is invalid or out of order."""
+        self._byte_count().add_message(Direction.UP, [stream.devices], len(data))
+        round, reports = parse_report(data, stream.devices)
+        if round <= stream.last_reported:
+            reason = f"the Report for round {round} follows round {stream.last_reported}"
             raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
-        stream.last_reported = metrics[0].round
-        if self._open is not None and not self.run_is_over:
-            self.claims.add_metrics(metrics, self._open.plan.round)
+        stream.last_reported = round
+        if self.final.confirm(stream, round, reports):
+            self._changed.set()
+            if self.late.finished is not None:
+                self.late.tell_later(stream)
+        elif self._open is not None and not self.run_is_over:
+            self.claims.add_reports(reports, self._open.plan.round)
 
     def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
         """Find a stream by its token; raises MessageError unless it belongs to the caller."""
@@ -366,10 +381,24 @@ class Connections:
         for stream in set(self._streams.values()):
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
+    async def deliver_final_model(self, seconds: float) -> None:
+        """Offer the final model, and wait up to `seconds` for the devices that asked for it."""
+        for stream in self.ready:
+            self.final.offer(stream)
+        now = asyncio.get_running_loop().time
+        end = limit = now() + seconds
+        with suppress(TimeoutError, RoundError):  # RoundError: the server is being stopped
+            while self.final.pending and self._stop_reason is None:
+                are_gone = self.final.pending.isdisjoint(self._streams)
+                end = min(end, now() + _RETURN_S) if are_gone else limit
+                async with asyncio.timeout_at(end):
+                    await self.wait_for_change()
+
     async def finish(self, rounds: int) -> None:
-        """Send Finished to all devices, and end their streams."""
-        self.late.expect(self.absent_devices, encode_finished(rounds))
-        await self.late.tell(set(self._streams.values()))
+        """Send Finished and end all streams, except those that still need the final model."""
+        busy = [device for device, stream in self._streams.items() if self.final.is_due(stream)]
+        self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
+        await self.late.tell({x for x in self._streams.values() if not self.final.is_due(x)})
 
     @property
     def _open(self) -> OpenRound | None:

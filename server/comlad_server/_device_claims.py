@@ -1,11 +1,11 @@
 """Values that devices report about themselves, which the server can bound but not verify."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from comlad.datasets import Scales
 from comlad.errors import MessageError
-from comlad.runs import ClaimedMetrics, RoundRecord
+from comlad.runs import RoundRecord, SiteReport
 from comlad.wire import ReadyClaims
 
 
@@ -14,9 +14,9 @@ class Claims:
 
     def __init__(self) -> None:
         self.samples: dict[int, int] = {}  # by device id
-        self.held_out: dict[int, int] = {}  # sample counts of the devices that send Reports
+        self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
-        self._metrics: list[ClaimedMetrics] = []
+        self._reports: dict[int, SiteReport] = {}
         self._rounds: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
         self._mismatched: dict[int, str] = {}  # builds that round differently
@@ -38,19 +38,22 @@ class Claims:
             self._mismatched |= dict.fromkeys(devices, build)
         return is_new
 
-    def add_metrics(self, metrics: Iterable[ClaimedMetrics], open_round: int) -> None:
-        """Add the metrics of a Report; if a device reports a round twice, the first one counts."""
-        for claimed in metrics:
-            if claimed.round > open_round:
-                reason = f"a Report refers to round {claimed.round}, which has not started yet"
+    def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
+        """Add reports by device id; if a device reports a round twice, the first one counts."""
+        for device, report in reports.items():
+            if report.round > open_round:
+                reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
-            if claimed.round > self._rounds.get(claimed.device, -1):
-                self._rounds[claimed.device] = claimed.round
-                self._metrics.append(claimed)
+            if report.round > self._rounds.get(device, -1):
+                self._rounds[device], self._reports[device] = report.round, report
+
+    def take_reports(self) -> dict[int, SiteReport]:
+        """The latest report of each device since the last call."""
+        reports, self._reports = self._reports, {}
+        return reports
 
     def recorded_in(self, record: RoundRecord) -> RoundRecord:
-        """Add the metrics and mismatched builds since the last call to a record."""
-        if self._metrics or self._mismatched:
-            record = replace(record, claimed=tuple(self._metrics), unlike=self._mismatched)
-            self._metrics, self._mismatched = [], {}
+        """Add the mismatched builds since the last call to a record."""
+        if self._mismatched:
+            record, self._mismatched = replace(record, unlike=self._mismatched), {}
         return record

@@ -26,6 +26,7 @@ _TEXTS = {
     "page": "dashboard on {url}",
     "waiting": "still waiting for {devices}",
     "downloading": DOWNLOADING,
+    "delivering": "sending the final model to {devices}",
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints in addition to rounds.
@@ -79,7 +80,7 @@ def event_printer(as_json: bool) -> Observer:
 
     def observe(event: Event) -> None:
         nonlocal next_round_s, evaluated
-        if event["event"] == "round" and event["record"].metrics:
+        if event["event"] == "round" and (event["record"].metrics or event["record"].sites):
             evaluated = event["record"]
         if event["event"] in _PRINTED:
             print_event(event)

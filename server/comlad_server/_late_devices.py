@@ -35,9 +35,13 @@ class LateDevices:
         """Send Finished, and wait a few seconds. Unfinished streams continue until `close`."""
         self._devices.update(*(each.devices for each in streams))
         sockets = ConnectionIndex()
-        self._tasks = [asyncio.create_task(self._finish(each, sockets)) for each in streams]
+        self._tasks += [asyncio.create_task(self._finish(each, sockets)) for each in streams]
         if streams:
             await asyncio.wait(self._tasks, timeout=_FINISH_S + _FINISH_PER_STREAM_S * len(streams))
+
+    def tell_later(self, stream: Stream) -> None:
+        """Send Finished to a stream that was still receiving the final model."""
+        self._tasks.append(asyncio.create_task(self._finish(stream, ConnectionIndex())))
 
     async def _finish(self, stream: Stream, sockets: ConnectionIndex) -> None:
         """Send Finished, and wait until it has arrived or the connection breaks."""

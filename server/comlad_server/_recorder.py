@@ -97,8 +97,8 @@ class Recorder:
         return replace(record, metrics=metrics, phases=phases)
 
     def _write(self, records: list[RoundRecord]) -> None:
-        for record in records:
-            self._session.add(record)
+        for complete in records:
+            record = self._session.add(complete)
             self._results.add_round(record)
             self._observe({"event": "round", "record": record})
             if not self._session.is_resumable:

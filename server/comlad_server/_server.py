@@ -11,14 +11,17 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import numpy as np
 
 from comlad.config import check_address, require
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
+from comlad.prediction import describe_model
+from comlad.problems import NO_BUFFERS
 from comlad.process.congestion import AUTO, CongestionControl
 from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S, check_keepalive
 from comlad.process.signals import exit_in_time, handle_signals
-from comlad.runs import RunReader, check_steps
+from comlad.runs import RunReader, Totals, check_steps
 from comlad.session import Session
 from comlad.wire import encode_finished
 from comlad_server._connections import Connections
@@ -143,11 +146,13 @@ async def serve(
             AsyncExitStack() as afterwards,
         ):
             if finished is not None:
-                # No rounds run; the service only answers every Join with Finished.
+                # No rounds run; the service only sends the final model and Finished.
                 count = prepared.experiment.devices.count
-                roster, totals = Session(prepared).roster, ServerTotals(count)
-                connections = Connections(roster, totals, operations.observe, None)
+                connections = Connections(
+                    Session(prepared).roster, ServerTotals(count), operations.observe
+                )
                 (late := connections.late).expect(range(count), encode_finished(finished["rounds"]))
+                _publish_saved_model(connections, prepared, out, finished["rounds"])
                 TrainingService(prepared, connections, peers, operations.observe).add_to(server)
                 accept_stop(connections.stop)
                 with suppress(ConfigError):  # rounds.jsonl is needed only for the status
@@ -187,6 +192,18 @@ async def serve(
     finally:
         await server.stop(_GRACE_S)
     return summary
+
+
+def _publish_saved_model(
+    connections: Connections, prepared: Prepared, out: Path, rounds: int
+) -> None:
+    """Offer the final model of a run that had finished before this server started."""
+    connections.run_is_over = True
+    connections.traffic.close((), Totals(0))  # the summary is final
+    with suppress(OSError, ValueError):  # devices are then only told that the run is over
+        model, path = np.load(out / "model.npy", mmap_mode="r"), out / "buffers.npy"
+        buffers = np.load(path) if path.exists() else NO_BUFFERS
+        connections.final.publish(rounds, model, buffers, describe_model(prepared, model))
 
 
 async def _stay(late: LateDevices, seconds: float | None, operations: Operations) -> None:

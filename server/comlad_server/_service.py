@@ -27,7 +27,6 @@ from comlad.wire import (
     is_report,
     parse_join,
     parse_ready,
-    parse_report,
     parse_request,
     shared_welcome,
 )
@@ -110,7 +109,8 @@ class TrainingService:
             with self._admitted(context) as call, suppress(grpc.aio.BaseError):  # the peer is gone
                 stream = self._connections.of_token(request.token, call.identity)
                 subsets, offset = self._prepared.subsets_for(stream.devices), request.offset
-                (size, sha256), small = self._describe(subsets)
+                final = self._connections.final.dataset(stream, request.sha256)
+                (size, sha256), small = final or self._describe(subsets)
                 if sha256 != request.sha256:
                     reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
                     raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
@@ -162,13 +162,14 @@ class TrainingService:
             yield call
 
     async def _serve(self, context: _Context, call: Call) -> None:
-        devices, process_key = await self._read_join(context, call.identity)
-        if (late := self._connections.late).finished is not None:
+        devices, join = await self._read_join(context, call.identity)
+        stream = Stream(devices, context.write, context.peer(), join.process_key)
+        stream.wants_model, late = join.wants_model, self._connections.late
+        if late.finished is not None and not self._connections.final.is_due(stream):
             with suppress(grpc.aio.BaseError):  # the peer is gone
                 await context.write(late.finished)
                 late.told(devices)
             return
-        stream = Stream(devices, context.write, context.peer(), process_key)
         with self._connections.traffic.counting(stream):
             await self._serve_stream(stream, context, call)
 
@@ -195,8 +196,8 @@ class TrainingService:
 
     async def _read_join(
         self, context: _Context, identity: PeerIdentity | None
-    ) -> tuple[tuple[int, ...], bytes]:
-        """Read Join, and return its device ids and process key."""
+    ) -> tuple[tuple[int, ...], pb.Join]:
+        """Read Join, and return it with the ids of its devices."""
         try:
             async with asyncio.timeout(_JOIN_S), self._join_lock.of(context.peer()):
                 data = await context.read()
@@ -207,7 +208,7 @@ class TrainingService:
             raise MessageError("the stream ended before sending Join", key="join", code="missing")
         request = parse_request(data, MAX_JOIN_BYTES)
         devices = parse_join(request, self._prepared.experiment.devices.count, identity)
-        return devices, request.join.process_key
+        return devices, request.join
 
     def _accept(self, stream: Stream, identity: PeerIdentity | None) -> None:
         """Register a stream and send Welcome."""
@@ -232,8 +233,7 @@ class TrainingService:
 
     async def _read(self, stream: Stream, context: _Context) -> None:
         """Forward messages until the stream ends; cut it off if it violates the protocol."""
-        connections, every = self._connections, self._prepared.experiment.evaluation.every
-        assert every is not None  # resolved
+        connections = self._connections
         async with self._downloads.while_progressing(stream):
             data = await context.read()
         try:
@@ -243,9 +243,8 @@ class TrainingService:
             await self._admit(stream, claims)
             while (data := await context.read()) is not _END:
                 stream.message_bytes += len(data)
-                if claims.held_out and is_report(data):
-                    metrics = parse_report(data, stream.devices, every)
-                    connections.receive_report(stream, len(data), metrics)
+                if is_report(data):
+                    connections.receive_report(stream, data)
                 elif not any(hook.receive(stream, data) for hook in connections.hooks):
                     connections.receive(stream, data)
                 del data  # so that it is freed before the next message arrives

@@ -42,6 +42,7 @@ class Stream:
         self.rejections = RejectionBudget(len(devices))
         self.recovered: set[int] = set()  # devices that were sent their estimator state
         self.due_chunks = 0  # an upper bound on the state chunks that audits have requested
+        self.wants_model = False  # true from a Join that asks for it until it is confirmed
         self.last_reported = -1  # the round of the last Report
         self.interface: str | None = None  # the network interface, if these are counted
         self.end_reason: MessageError | None = None  # sent to the peer if the server ends it

@@ -31,6 +31,9 @@ from comlad_server._weights import WeightWarnings
 from comlad_server.checkpoints import Checkpoint, Checkpoints, ServerTotals
 from comlad_server.result_files import Results, versions, write_experiment_file
 
+# The default of [devices] final_wait_s.
+_FINAL_WAIT_S = 600.0
+
 
 class TrainingRun:
     """Runs an experiment with the devices that connect.
@@ -172,14 +175,19 @@ class TrainingRun:
             connections.count_traffic()
             opened.cohort.samples = dict(connections.claims.samples)
             opened.cohort.held_out = dict(connections.claims.held_out)
+            opened.reports = connections.claims.take_reports()
             closed = session.close_round(opened)
             for hook in self._hooks:
                 hook.closed(closed)
             self._closed = closed, replied - started, time.perf_counter() - replied
+            may_stop = session.may_stop_after(closed)
             del opened, closed  # they hold the round's model
             if session.is_over:  # a hook may still add rounds
                 connections.close()
                 await self._complete()
+            elif may_stop:
+                connections.close()
+                await self._record_all()
             connections.run_is_over = session.is_over
 
     async def _record_evaluated(self) -> bool:
@@ -288,20 +296,33 @@ class TrainingRun:
             await self._record_all()
             seconds = totals.seconds
             await self._checkpoints.write_last(session)
+            if session.failure is None and await self._deliver_final_model():
+                ended = time.monotonic()
             await self._end_transfers(ended)
         finally:
             self.connections.traffic.close(self.connections.ready, totals.unfinished)
         unfinished = totals.unfinished.bytes_to_json()
         summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
         summary |= {"transport": self._transport} | totals.summary()
+        summary |= self.connections.final.summary()
         for hook in self._hooks:
             summary |= hook.summary()
             if warnings := hook.warnings(session.totals):
                 summary["warnings"] = [*warnings, *summary.get("warnings", ())]
-        model, objective = session.recorded_model, self._prepared.objective
-        description = describe_model(self._prepared, model)
-        self._results.finish(summary, model, objective, description, session.recorded_buffers)
+        self._results.finish_run(self._prepared, session, summary)
         return summary
+
+    async def _deliver_final_model(self) -> bool:
+        """Send the final model and collect its metrics; return True if any device wanted it."""
+        session, connections, final = self._session, self.connections, self.connections.final
+        model, buffers = session.recorded_model, session.recorded_buffers
+        final.publish(session.state.round, model, buffers, describe_model(self._prepared, model))
+        if not final.pending:
+            return False
+        self._observe({"event": "delivering", "devices": sorted(final.pending)})
+        await connections.deliver_final_model(self._devices.final_wait_s or _FINAL_WAIT_S)
+        session.add_final_reports(final.reports, final.pending.union(connections.absent_devices))
+        return True
 
     async def _end_transfers(self, since: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""

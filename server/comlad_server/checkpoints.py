@@ -253,7 +253,7 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
             old, new, key = old.get(changed), new.get(changed), f"[{name}] {changed}"
         hint = (
             "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
-            "min_bytes_per_s, max_staleness, grace, too_few, "
+            "final_wait_s, min_bytes_per_s, max_staleness, grace, too_few, "
             'repeats, samples, cap and (unless too_few = "skip") quorum; '
             "restore the old value, or choose a different --out"
         )

@@ -15,13 +15,14 @@ from comlad.experiment import (
     with_earlier_scales,
     write_experiment,
 )
+from comlad.model_files import EXPORTED
 from comlad.problems import Pretrained
 from comlad.runs import read_summary
 from comlad_server.checkpoint_files import list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
 
-# The directory that `from_pretrained` loads.
-EXPORTED = "fine-tuned"
+# The directory of the best model.
+BEST = "best"
 # The files that a run writes when it ends.
 FINAL_FILES = (
     "summary.json",
@@ -98,7 +99,7 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
 
 def check_initial_model(directory: Path, experiment: Experiment) -> None:
     """Raise ConfigError if the run would delete the model that it starts from."""
-    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED)]
+    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED, BEST)]
     deleted += [path.resolve() for path in directory.glob(f"checkpoints/round-{'[0-9]' * 10}.*")]
     sources = {model_file(start): "start_from"} if (start := experiment.start_from) else {}
     if isinstance(problem := experiment.problem, Pretrained):

@@ -19,14 +19,17 @@ from numpy.typing import NDArray
 
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, write_experiment
+from comlad.experiment import Experiment, Prepared, write_experiment
+from comlad.model_files import EXPORTED, write_model_directory, write_network
+from comlad.prediction import describe_model
 from comlad.problems import NO_BUFFERS, Objective
 from comlad.runs import RoundRecord, Totals, read_summary
+from comlad.session import Session
 from comlad_server.audit_files import encode_record, last_link, remove_audits
 from comlad_server.checkpoint_files import remove_device_states, replacing, save_model
 from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
 from comlad_server.output_directory import (
-    EXPORTED,
+    BEST,
     FINAL_FILES,
     SENT_ROUNDS,
     check_initial_model,
@@ -97,6 +100,7 @@ class Results(AbstractContextManager["Results"]):
             for stale in FINAL_FILES:
                 (directory / stale).unlink(missing_ok=True)
             _remove_export(directory / EXPORTED)
+            _remove_export(directory / BEST)
             write_experiment_file(directory, experiment)
             on_error.pop_all()
 
@@ -127,6 +131,20 @@ class Results(AbstractContextManager["Results"]):
         """Flush rounds.jsonl to disk."""
         os.fsync(self._rounds.fileno())
 
+    def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
+        """Write the best model if there is one, and then the other results as in `finish`."""
+        problem, objective = prepared.experiment.problem, prepared.objective
+        if (best := session.best) is not None:
+            with _exporting(self.directory / BEST) as draft:
+                description = describe_model(prepared, best.model)
+                write_model_directory(
+                    draft, problem, objective, best.model, best.buffers, description=description
+                )
+        model = session.recorded_model
+        self.finish(
+            summary, model, objective, describe_model(prepared, model), session.recorded_buffers
+        )
+
     def finish(
         self,
         summary: Mapping[str, Any],
@@ -149,36 +167,12 @@ class Results(AbstractContextManager["Results"]):
         with _name_in_error(path := self.directory / "model.npy"):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
         if objective is not None:
-            self._write_network(objective, model)
+            with _exporting(self.directory / EXPORTED) as draft:
+                write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
         for name, contents in (("model.json", description), ("summary.json", summary)):
             if contents:
                 with _name_in_error(path := self.directory / name), replacing(path) as file:
                     file.write(json.dumps(contents, indent=2).encode() + b"\n")
-
-    def _write_network(self, objective: Objective, model: NDArray[np.float64]) -> None:
-        with _name_in_error(path := self.directory / EXPORTED):
-            # A partial export might load with random weights, so it is renamed when complete.
-            shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
-            if objective.export(model, draft):
-                for weights in draft.glob("*.safetensors"):  # these are created with mode 600
-                    shutil.copymode(self.directory / "rounds.jsonl", weights)
-                names = [".", _EXPORT_LIST, *(str(x.relative_to(draft)) for x in draft.rglob("*"))]
-                (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
-                if path.exists():  # it contains unrelated files
-                    backups = (path.with_suffix(f".orig-{number}") for number in count(1))
-                    backup = path.rename(next(each for each in backups if not each.exists()))
-                    logger.warning("moved the files that were in %s to %s", path, backup)
-                draft.rename(path)
-                return
-        if arrays := objective.named_arrays(model):
-            path = self.directory / "model.safetensors"
-            try:
-                from safetensors.numpy import save
-            except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
-                logger.warning("skipped %s; run pip install safetensors to get this file", path)
-                return
-            with _name_in_error(path):
-                path.write_bytes(save(dict(arrays)))
 
     def _lock(self) -> None:
         """Lock the directory against other runs until the file is closed."""
@@ -228,6 +222,23 @@ def versions() -> dict[str, str]:
         "protobuf": version("protobuf"),
         "build": describe_build(),
     }
+
+
+@contextmanager
+def _exporting(path: Path) -> Iterator[Path]:
+    """Yield a draft directory, and move it to `path` if the block has created it."""
+    with _name_in_error(path):
+        # A partial export might load with random weights, so it is renamed when complete.
+        shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
+        yield draft
+        if draft.exists():
+            names = [".", _EXPORT_LIST, *(str(x.relative_to(draft)) for x in draft.rglob("*"))]
+            (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
+            if path.exists():  # it contains unrelated files
+                backups = (path.with_suffix(f".orig-{number}") for number in count(1))
+                backup = path.rename(next(each for each in backups if not each.exists()))
+                logger.warning("moved the files that were in %s to %s", path, backup)
+            draft.rename(path)
 
 
 def _remove_export(path: Path) -> None:

@@ -5,14 +5,13 @@ import os
 import resource
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
 from comlad.errors import MessageError
-from comlad.wire import encode_dataset
+from comlad.wire import DatasetDigest, encode_dataset
 from comlad_device import _datasets
 from comlad_device._datasets import Datasets
 
@@ -29,7 +28,9 @@ class Server:
         self.offsets: list[int] = []
         self.breaks_at: int | None = None
 
-    async def fetch(self, _: object, offset: int) -> AsyncIterator[bytes]:
+    async def fetch(
+        self, _token: bytes, _digest: object, offset: int, _what: str
+    ) -> AsyncIterator[bytes]:
         self.offsets.append(offset)
         for start in range(offset, len(self.data), CHUNK):
             if start == self.breaks_at:
@@ -39,9 +40,9 @@ class Server:
             yield self.data[start : start + CHUNK]
 
     async def serve(self, datasets: Datasets) -> None:
-        welcome: Any = SimpleNamespace(dataset_sha256=self.sha256, dataset_bytes=len(self.data))
+        digest = DatasetDigest(len(self.data), self.sha256)
         channel: Any = self
-        assert np.array_equal((await datasets.get(channel, welcome))["values"], self.values)
+        assert np.array_equal((await datasets.get(channel, b"", digest))["values"], self.values)
 
     def __call__(self, datasets: Datasets) -> None:
         asyncio.run(self.serve(datasets))

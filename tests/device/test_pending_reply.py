@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from samples import small
@@ -19,9 +18,9 @@ def test_quick_minibatch_rounds_do_not_predict_a_full_round(
     assignment = Session(small()).open_round().plan.assignment_for((0,))
     in_thread: list[bool] = []
 
-    def compute() -> list[Any]:
+    def compute() -> _pending_reply.Computed:
         in_thread.append(threading.current_thread() is not threading.main_thread())
-        return []
+        return _pending_reply.Computed()
 
     async def reply() -> None:
         pending = _pending_reply.PendingReply()

@@ -7,12 +7,15 @@ import numpy as np
 import pytest
 from cluster import PATIENCE_S
 from expected_errors import raises
+from loopback import loopback_server
 from parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.prediction import load_model
+from comlad_device._client import Client
+from comlad_device._final_model import FinalModel
 
 pytestmark = pytest.mark.torch
 
@@ -148,3 +151,22 @@ def test_audits_and_privacy_need_group_norm(table: str) -> None:
         prepared(table)
 
     assert run_simulated(prepared(table, model="group_norm"), Path("out"))["rounds"] >= ROUNDS
+
+
+def test_the_best_model_and_a_device_s_copy_include_the_buffers(tmp_path: Path) -> None:
+    run = prepared('evaluation.minimize="loss"')
+
+    with loopback_server(run, tmp_path) as server:
+        client = Client(server.address, (0, 1, 2), code=(FILE.parent,))
+        client.final = FinalModel(tmp_path / "saved")
+        server.run(client).result(PATIENCE_S)
+        assert server.finish()["best"]["rounds"] == ROUNDS
+
+    assert not np.array_equal(np.load("out/buffers.npy"), run.initial_buffers())
+    for file in ("model.npy", "buffers.npy", "model.safetensors"):
+        for directory in ("saved", "out/best"):
+            assert Path(directory, file).read_bytes() == Path("out", file).read_bytes()
+    assert (
+        load_model("saved").predict("images.npz").metrics
+        == load_model("out").predict("images.npz").metrics
+    )

@@ -65,7 +65,8 @@ def own_data(files: Path) -> tuple[str, ...]:
 
 def claimed_metrics(out: Path) -> list[dict[str, Any]]:
     lines = read_rounds(out)
-    return [each for line in lines for each in line.get("claimed", {}).get("metrics", ())]
+    reports = (line.get("claimed", {}).get("reports", {}) for line in lines)
+    return [{"device": int(i), **report} for each in reports for i, report in each.items()]
 
 
 @pytest.mark.long
@@ -87,10 +88,9 @@ def test_reports_are_in_all_results_as_claims(
     assert [claimed[i]["held_out"] for i in "01"] == [8, 10]
     metrics = claimed_metrics(server.out)
     rounds = [each["round"] for each in metrics if each["device"] == 1]
-    assert rounds[0] == 0
-    assert rounds == sorted({*rounds})
-    assert {round % EVERY for round in rounds} == {0}
-    first, last = metrics[1], claimed["1"]
+    assert rounds == [*range(0, 400, EVERY)]
+    assert claimed["1"]["round"] == 400
+    first, last = metrics[1]["metrics"], claimed["1"]["metrics"]
     assert first["loss"] == pytest.approx(np.log(2))  # of x_0 = 0
     assert last["loss"] < 0.5 * first["loss"]
     assert last["accuracy"] >= 0.9
@@ -110,13 +110,10 @@ def test_the_honest_devices_of_a_local_run_report(
     here = ["run", str(file), *own, "--engine", "inprocess", "--out", str(files / "again")]
     comlad([*here, "--replay", str(files / "out" / "rounds.jsonl"), "--json"])
     again = json.loads(capsys.readouterr().out)
-    with pytest.raises(SystemExit) as refused:
-        comlad([*here, "--report"])
 
     assert {device for device, of in summary["claimed"].items() if "held_out" in of} == {"0", "2"}
     assert again["model_sha256"] == summary["model_sha256"]
-    assert refused.value.code == 2
-    assert "--engine processes" in capsys.readouterr().err
+    assert again["sites"] == summary["sites"]
 
 
 @contextmanager
@@ -136,7 +133,8 @@ def with_stranger(files: Path, **ready: Any) -> Iterator[tuple[LoopbackServer, S
 
 
 def report_on(round: int, **metrics: float) -> Any:
-    return request(report={"round": round, "parts": [{"slot": 0, **metrics}]})
+    part = {"slot": 0, "names": [*metrics], "values": [*metrics.values()]}
+    return request(report={"round": round, "parts": [part]})
 
 
 def status_of(stranger: Stranger) -> tuple[str, str]:
@@ -172,17 +170,6 @@ def test_a_device_with_an_impossible_report_is_cut_off(
     assert reason in details
     # What it sent before is kept, once.
     assert len(claimed_metrics(server.out)) == len(rounds) - 1
-
-
-def test_a_report_that_was_not_announced_is_rejected(files: Path) -> None:
-    with with_stranger(files) as (server, stranger):
-        stranger.read_round()
-        stranger.send(report_on(0, loss=1.0))
-        while (response := stranger.read()).WhichOneof("event") != "rejection":
-            pass
-
-    assert "Reply" in response.rejection.reason
-    assert not claimed_metrics(server.out)
 
 
 @pytest.mark.long

@@ -23,15 +23,14 @@ def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:
 def test_have_what_devices_claim() -> None:
     tracker = StatusTracker(experiment_of(3))
     before = samples_of(tracker)
-    tracker.observe(round_event(0, 3, claimed=CLAIMED))
+    tracker.observe(round_event(0, 3, claimed=CLAIMED, sites={"loss": 0.25}))
 
     samples = samples_of(tracker)
 
     assert {name: value for name, value in samples.items() if "claimed" in name[0]} == {
         ("comlad_claimed_samples", "1"): 1e12,
         ("comlad_claimed_samples", "2"): 80,
-        ("comlad_claimed_loss", "2"): 0.25,
-        ("comlad_claimed_accuracy", "2"): 0.75,
+        ("comlad_claimed_metric", "2", "loss"): 0.25,  # the accuracy was not combined
     }
     assert not any("claimed" in name for name, *_ in before)
 
@@ -50,6 +49,8 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_round",): 2,
         ("comlad_loss",): 0.5,
         ("comlad_accuracy",): 0.25,
+        ("comlad_metric", "loss"): 0.5,
+        ("comlad_metric", "accuracy"): 0.25,
         ("comlad_checkpoint_round",): 2,
         ("comlad_round_seconds_total", "replies"): 0.16,
         ("comlad_round_seconds_total", "close"): 0.04,

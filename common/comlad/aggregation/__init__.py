@@ -16,6 +16,7 @@ from comlad.aggregation._maximum_correntropy import MaximumCorrentropy
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
+from comlad.aggregation._metrics import Metrics, common_metrics, trimmed_averages
 from comlad.aggregation._nearest import MoNNA, NormThresholding
 from comlad.aggregation._nnm import NearestNeighborMixing
 from comlad.aggregation._protocol import (
@@ -63,6 +64,7 @@ __all__ = [
     "MeanAroundMedian",
     "MeanOfSenders",
     "Median",
+    "Metrics",
     "MoNNA",
     "MultiKrum",
     "NearestNeighborMixing",
@@ -79,11 +81,13 @@ __all__ = [
     "aggregate",
     "aggregate_buffers",
     "check_tolerance",
+    "common_metrics",
     "is_sample_count",
     "squared_distances_to",
     "to_array",
     "to_type_of",
     "tolerated_count",
+    "trimmed_averages",
 ]
 
 AGGREGATORS: Registry[Aggregator] = Registry(

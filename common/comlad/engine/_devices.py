@@ -35,6 +35,8 @@ class Devices:
         deadline_s: The number of seconds after which a round closes without its missing replies. By
             default, a round waits for each device for as long as its download, computation or
             upload makes progress, and for 60 s of silence.
+        final_wait_s: The longest time for which the summary waits for devices to download and
+            evaluate the final model (default: 600).
         min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
             for a device that transfers a model, a reply or its dataset more slowly.
         quorum: The number of accepted replies that a round needs at its deadline (default: as many
@@ -73,9 +75,12 @@ class Devices:
     cap: float | None = None
     max_staleness: int = 0
     grace: float | None = None
+    final_wait_s: float | None = None
 
     def __post_init__(self) -> None:
         count, byzantine, f = self.count, self.byzantine, self.byzantine_count
+        wait_s = self.final_wait_s
+        require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
         require(1 <= count < 2**31, "count", count, "must be from 1 to 2^31 − 1")
         if isinstance(byzantine, tuple):
             are_ids = len(set(byzantine)) == f and all(0 <= i < count for i in byzantine)

@@ -41,6 +41,7 @@ class Setup(NamedTuple):
     runner: Runner | None = None
     attack_target: AttackTarget | None = None
     has_buffers: bool = False  # known only once the model has been built
+    stops_early: bool = False
 
 
 class Feature(NamedTuple):
@@ -83,6 +84,7 @@ def _targets_messages(setup: Setup) -> bool:
 
 
 _AUDIT = Feature("[audit]", "audit", lambda s: s.audited)
+_PATIENCE = Feature("[evaluation] patience", "evaluation.patience", lambda s: s.stops_early)
 _PRIVACY = Feature("[privacy]", "privacy", lambda s: s.privacy)
 _PROTECTED = Feature(
     '[privacy] mode = "protected"', "privacy.mode", lambda s: s.privacy and s.privacy.is_protected
@@ -221,6 +223,12 @@ _GROUP_NORM = "use GroupNorm"
 
 CONFLICTS = (
     Conflict(_AUDIT, _PRIVACY, "the server cannot recompute secret noise", "remove [audit]"),
+    Conflict(
+        _PATIENCE,
+        _AUDIT,
+        "an attacker could end the run before an audit catches it",
+        "remove evaluation.patience",
+    ),
     Conflict(_SHARED, _PRIVACY, "a record would contribute to several updates", "remove [coding]"),
     Conflict(_OPTIMIZER, _PRIVACY, _ONE_GRADIENT, "remove [local]", _NOT_YET),
     Conflict(_LOCAL_STEPS, _PRIVACY, _ONE_GRADIENT, "set local.steps = 1", _NOT_YET),

@@ -110,6 +110,7 @@ class Experiment:
             aggregator=self.aggregator,
             measures_gradients=self.evaluation.gradients,
             runner=runner,
+            stops_early=self.evaluation.patience is not None,
             has_buffers=has_buffers,
             attack_target=self.attack_options.replaces,
         )

@@ -1,5 +1,6 @@
 """An experiment together with its data."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from comlad.estimators import Vector
@@ -18,7 +19,7 @@ class Loaded:
         evaluated: The objective over the samples on which the model is evaluated.
         device_data: The devices' own samples, if `with_device_data` has loaded them.
         device_source: The path pattern from which they were read.
-        reporting: The ids of devices that hold out some of their samples to report metrics.
+        reporting: The samples that devices hold out to report metrics on, by device id.
     """
 
     experiment: Experiment
@@ -27,7 +28,7 @@ class Loaded:
     evaluated: Objective
     device_data: Arrays = field(default_factory=dict)
     device_source: str = ""
-    reporting: frozenset[int] = frozenset()
+    reporting: Mapping[int, Arrays] = field(default_factory=dict)
 
     def with_buffers(self, buffers: Vector | None) -> "Loaded":
         """The same run, with objectives that use these buffers; None keeps the initial ones."""

@@ -75,9 +75,10 @@ def with_device_data(
         prepared = _with_warnings(prepared, scale_warnings(problem, samples))
     prepared = _with_warnings(prepared, device_column_warnings(problem, samples))
     arrays = device_arrays(problem, samples, count)
+    held_out: dict[int, Arrays] = {}
     if reporting:
         keys = {device: device_key(prepared.experiment.seed, device) for device in reporting}
-        arrays, _ = hold_out(problem, arrays, keys)
+        arrays, held_out = hold_out(problem, arrays, keys)
     arrays = _without_empty_subsets(arrays)
     objective = cast("Problem", problem).objective(replace(prepared.data, train=arrays))
     if len(samples) == count:
@@ -87,7 +88,7 @@ def with_device_data(
         objective=objective,
         device_data=arrays,
         device_source=source,
-        reporting=frozenset(reporting),
+        reporting=held_out,
     )
     prepared.check_features()
     return prepared

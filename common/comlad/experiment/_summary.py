@@ -34,7 +34,7 @@ def summarize(
         result["loss"] = {"initial": initial["loss"], "final": (totals.metrics or initial)["loss"]}
         if totals.evaluated < state.round:  # the run ended between two evaluations
             result["evaluated"] = totals.evaluated
-        elif state.round >= experiment.rounds:
+        elif state.round >= experiment.rounds or totals.stopped_early:
             result |= diagnose(run.with_buffers(state.buffers), state.model, initial, totals)
     if totals.simulated_seconds is not None:
         result["simulated_seconds"] = totals.simulated_seconds
@@ -78,6 +78,8 @@ def _about_devices(method: Method, totals: Totals) -> dict[str, Any]:
         result["lost_states"] = {str(i): times for i, times in enumerate(totals.recovered) if times}
     if any(totals.claimed):
         result["claimed"] = {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim}
+    if totals.sites:
+        result["sites"] = totals.sites
     if totals.unlike:
         result["unlike"] = dict(totals.unlike)
     return result

@@ -200,7 +200,7 @@ def fixed_settings(experiment: Experiment) -> dict[str, Any]:
     # If rounds are skipped, the quorum affects the model.
     skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
     closing = "deadline_s", "min_bytes_per_s", "too_few", "repeats", "max_staleness", "grace"
-    for key in (*closing, *(() if skips else ["quorum"]), "samples", "cap"):
+    for key in (*closing, *(() if skips else ["quorum"]), "samples", "cap", "final_wait_s"):
         tables["devices"].pop(key, None)
     return tables
 

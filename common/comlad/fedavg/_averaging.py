@@ -12,14 +12,16 @@ from comlad.aggregation import (
     SAMPLE_COUNT,
     Aggregation,
     Context,
+    Metrics,
     Weighting,
     check_tolerance,
+    common_metrics,
     is_sample_count,
     tolerated_count,
+    trimmed_averages,
 )
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
-from comlad.fedavg._metrics import Metrics, common_metrics, trimmed_averages
 from comlad.fedavg._model import GlobalModel, Skipped, Trained
 
 

@@ -25,7 +25,7 @@ from comlad.method._downlink import (
     model_checksum,
 )
 from comlad.method._local_steps import COUNTERS, TRAINED_ROUNDS, Local
-from comlad.method._local_update import LocalResult, LocalUpdate, local_update
+from comlad.method._local_update import LocalResult, LocalUpdate, SiteEvaluator, local_update
 from comlad.method._method import (
     MASK_KEY_BYTES,
     DeviceMethod,
@@ -56,6 +56,7 @@ __all__ = [
     "Sampling",
     "SentModel",
     "ServerOptimizer",
+    "SiteEvaluator",
     "Skipped",
     "StateLayout",
     "Stepped",

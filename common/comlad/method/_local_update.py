@@ -5,10 +5,10 @@ other devices in the batch.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Self, cast
+from typing import Any, Protocol, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,6 +35,22 @@ LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 _LARGE = 2**14
 
 
+class SiteEvaluator(Protocol):
+    """Measures global models on the devices' own test data. Both methods may block.
+
+    They return named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
+    Non-finite numbers are not reported. The model and its buffers must not be modified.
+    """
+
+    def round_metrics(
+        self, device: int, round: int, model: Vector, buffers: Vector
+    ) -> Mapping[str, float]:
+        """The metrics of x_t. Called after each local update, and sent before that reply."""
+
+    def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        """Receive the final model, and return its metrics. Not called if the run fails."""
+
+
 @dataclass(frozen=True, eq=False)
 class LocalUpdate:
     """The coded gradient at x_t (LAD, Algorithm 1); the base class of all local updates.
@@ -44,12 +60,14 @@ class LocalUpdate:
         coding: The gradient code.
         device_count: N.
         minibatches: Draws the samples of each round.
+        evaluator: Provides the metrics that devices report; None if they report none.
     """
 
     objective: Objective
     coding: Coding
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
+    evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
 
     @property
     def optimizer(self) -> Optimizer | None:
@@ -103,7 +121,8 @@ class LocalUpdate:
             and has_shortcut(type(self.objective), "gradients", "gradients_at")
             and has_shortcut(type(self.coding), "encode", "coordinate_wise")
         ):
-            return _LazyGradients(self.objective, self.coding, self.device_count)
+            common = self.objective, self.coding, self.device_count
+            return _LazyGradients(*common, evaluator=self.evaluator)
         return self
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:

@@ -23,19 +23,20 @@ from comlad.runs._findings import AuditRecord, Finding, describe_audits
 from comlad.runs._metrics import (
     Estimates,
     Metrics,
+    describe_metrics,
     finite,
     metrics_from_json,
     metrics_to_json,
 )
 from comlad.runs._reader import RunReader, read_summary, reading
 from comlad.runs._records import (
-    ClaimedMetrics,
     Participation,
     ReplyMeasures,
     RoundRecord,
     measure_replies,
     read_participation,
 )
+from comlad.runs._sites import SITE_PREFIX, SiteEvaluation, SiteReport, site_metrics
 from comlad.runs._staleness import staleness_advice, staleness_warnings, summarize_staleness
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
 from comlad.runs._summary import check_steps, made_no_step, model_sha256
@@ -45,10 +46,10 @@ __all__ = [
     "BYTE_UNITS",
     "FAULTS",
     "REPLY_KINDS",
+    "SITE_PREFIX",
     "AuditRecord",
     "ByteCount",
     "Bytes",
-    "ClaimedMetrics",
     "DeviceBytes",
     "DeviceStatus",
     "Direction",
@@ -65,11 +66,14 @@ __all__ = [
     "RunReader",
     "RunState",
     "RunStatus",
+    "SiteEvaluation",
+    "SiteReport",
     "Totals",
     "Traffic",
     "alike_streams",
     "check_steps",
     "describe_audits",
+    "describe_metrics",
     "device_table",
     "finite",
     "made_no_step",
@@ -83,6 +87,7 @@ __all__ = [
     "read_summary",
     "readable_bytes",
     "reading",
+    "site_metrics",
     "staleness_advice",
     "staleness_warnings",
     "summarize_staleness",

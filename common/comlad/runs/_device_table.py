@@ -1,10 +1,11 @@
 """The per-device status table, as text for the server's log, `comlad watch` and the report."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal
 
 from comlad.runs._bytes import BYTE_UNITS, Bytes
-from comlad.runs._status import DeviceStatus, RunStatus
+from comlad.runs._status import DeviceStatus, RunStatus, printable
 from comlad.runs._totals import REPLY_KINDS
 
 # Column groups. "bytes" shows the outermost layer of each direction; "layers" shows all layers.
@@ -16,12 +17,19 @@ Group = Literal[
     "bytes",
     "layers",
     "claimed",
+    "reported",
     "measured",
     "reason",
 ]
 
-_CLAIM_FORMATS = {"samples": ",", "held_out": ",", "round": "", "loss": ".4g", "accuracy": ".1%"}
-_CLAIM_FORMATS |= {"cut_short": ",", "mean_steps": ".1f"}
+_CLAIM_FORMATS = {
+    "samples": ",",
+    "held_out": ",",
+    "round": "",
+    "cut_short": ",",
+    "mean_steps": ".1f",
+}
+_MAX_METRICS, _MAX_NAME = 6, 20
 
 
 def device_table(
@@ -125,6 +133,11 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
         case "claimed":
             for name, form in _CLAIM_FORMATS.items():
                 yield ["claimed", name, *(_cell(row.claimed.get(name), form) for row in rows)]
+        case "reported":  # the most common metrics, so that attackers cannot displace them
+            reports = [row.claimed.get("metrics", {}) for row in rows]
+            for name, _ in Counter(name for x in reports for name in x).most_common(_MAX_METRICS):
+                cells = (_cell(metrics.get(name), ".4g") for metrics in reports)
+                yield ["claimed", printable(name, _MAX_NAME), *cells]
         case "measured":
             yield ["", "distance", *(_cell(row.distance, ".4g") for row in rows)]
             yield ["", "seconds", *(_cell(row.seconds, ".3g") for row in rows)]

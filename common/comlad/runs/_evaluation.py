@@ -29,19 +29,43 @@ class Evaluation:
         distances: The number of rounds between measurements of each update's latency and distance
             from the aggregate. The last round is always measured (default: `every` if set,
             otherwise 10).
+        minimize: Keep the model with the lowest value of this metric: one of the server, such as
+            "held_out_loss", or a combined site metric, such as "site_loss".
+        maximize: Keep the model with the highest value of this metric.
+        patience: Stop the run after this many evaluations in a row without a better model.
+        min_delta: The improvement that a model must exceed to count as better.
     """
 
     every: int | None = None
     samples: int | Literal["all"] | None = None
     gradients: bool = False
     distances: int | None = None
+    minimize: str | None = None
+    maximize: str | None = None
+    patience: int | None = None
+    min_delta: float | None = None
 
     def __post_init__(self) -> None:
         samples = self.samples
-        for key, rounds in (("every", self.every), ("distances", self.distances)):
+        for key, rounds in (
+            ("every", self.every),
+            ("distances", self.distances),
+            ("patience", self.patience),
+        ):
             require(rounds is None or rounds >= 1, key, rounds, "must be at least 1")
         valid = not isinstance(samples, int) or samples >= 1
         require(valid, "samples", samples, 'must be at least 1 or "all"')
+        is_one = self.minimize is None or self.maximize is None
+        require(is_one, "maximize", self.maximize, "cannot be combined with minimize")
+        require((self.min_delta or 0) >= 0, "min_delta", self.min_delta, "must be at least 0")
+        for key, value in (("patience", self.patience), ("min_delta", self.min_delta)):
+            valid, hint = value is None or bool(self.monitored), 'add minimize = "held_out_loss"'
+            require(valid, key, value, "requires minimize or maximize", hint, code="missing")
+
+    @property
+    def monitored(self) -> str | None:
+        """The metric that selects the best model, if any."""
+        return self.minimize or self.maximize
 
     def resolved(self, objective: Objective) -> "Evaluation":
         """Fill in the objective's defaults."""

@@ -33,6 +33,13 @@ def finite(number: float) -> float | None:
     return number if math.isfinite(number) else None
 
 
+def describe_metrics(metrics: Metrics, digits: int = 4) -> list[str]:
+    """Format each metric as "NAME VALUE", with the training and held-out losses first."""
+    names = sorted(metrics, key=lambda name: (name != "loss", name != "held_out_loss"))
+    values = (math.nan if (value := metrics[name]) is None else value for name in names)
+    return [f"{name} {value:.{digits}g}" for name, value in zip(names, values, strict=True)]
+
+
 def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
     """Put `loss` and `accuracy` at the top level, and any other metrics under `metrics`."""
     result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL if name in metrics}

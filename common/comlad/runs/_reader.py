@@ -9,6 +9,7 @@ from typing import Any
 from comlad.config import error_context, read_toml, unreadable
 from comlad.errors import ConfigError
 from comlad.runs._records import RoundRecord
+from comlad.runs._sites import site_metrics
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
 
@@ -55,12 +56,26 @@ class RunReader:
         if self.summary is not None:
             with reading(self.directory / "summary.json"):
                 self.totals.device_bytes, rounds = self.summary["devices"], self.summary["rounds"]
+                # Only the summary has the reports on the final model.
+                self.totals.sites = self.summary.get("sites", {})
+                for device, claim in self.summary.get("claimed", {}).items():
+                    self.totals.claimed[int(device)] = claim
                 if "unfinished" in self.summary:  # these rounds have no lines
                     self.totals.bytes = self.summary["bytes"]
             # A stopped run may have been unable to write its last line.
             if (found := self.totals.rounds) < rounds and "stopped" not in self.summary:
                 message = f"{file} has only {found} of the {rounds} rounds in summary.json"
                 raise ConfigError(message, code="mismatch")
+
+    def rows(self) -> list[dict[str, float]]:
+        """Read a whole run as `Totals.row`, with the site metrics in the row of their model."""
+        rows: dict[int, dict[str, float]] = {}
+        for record in self.read():
+            rows.get(record.round, {}).update(site_metrics(record.sites))
+            rows[record.round + 1] = self.totals.row(record)
+        if sites := self.totals.sites:
+            rows.get(sites["rounds"], {}).update(site_metrics(sites["metrics"]))
+        return list(rows.values())
 
     def ended(self) -> dict[str, Any]:
         """The contents of summary.json; raises ConfigError if the run has not ended."""

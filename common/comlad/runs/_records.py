@@ -4,36 +4,18 @@ import json
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from comlad.errors import ConfigError
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._findings import AuditRecord
 from comlad.runs._metrics import Metrics, finite, metrics_from_json, metrics_to_json
+from comlad.runs._sites import SiteReport
 
 # For each measurement, one number per device; None if the reply was not accepted or the number is
 # not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is
 # the time from the broadcast to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
-
-
-class ClaimedMetrics(NamedTuple):
-    """Unverified metrics of x_t, with t = `round`, that a device measured on held-out local data.
-
-    `loss` is None if it is not finite, and `accuracy` is None for regression.
-    """
-
-    device: int
-    round: int
-    loss: float | None
-    accuracy: float | None = None
-
-    def to_json(self) -> dict[str, Any]:
-        """A JSON object, without `accuracy` if that is None."""
-        claimed = self._asdict()
-        if self.accuracy is None:
-            del claimed["accuracy"]
-        return claimed
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +28,7 @@ class Participation:
         recovered: The devices that had lost their estimator state and fetched it from the server.
         samples: The number of training samples that each device claims; used for weighting.
         held_out: The number of held-out local samples that each device claims.
+        reports: The latest report of each device that has arrived since the previous round.
         participants: The devices that were asked to reply; None means all.
         excluded: The devices that are excluded from the run after a failed audit or a revoked
             certificate. If they participated, they also appear in `rejected`.
@@ -77,6 +60,7 @@ class Participation:
     pending: frozenset[int] = frozenset()
     too_late: Mapping[int, int] = field(default_factory=dict)
     attack_sees_cache: bool = False
+    reports: Mapping[int, SiteReport] = field(default_factory=dict)
     was_networked: bool = field(default=False, compare=False)
 
     def accepted(self, count: int) -> set[int]:
@@ -108,7 +92,8 @@ class RoundRecord:
         seconds: The time from the broadcast to the new model.
         phases: The seconds that the server spent waiting ("replies"), aggregating ("close"), and
             evaluating and recording ("record"); empty for in-process runs.
-        claimed: The metrics that devices reported since the previous record.
+        sites: The combined metrics of the devices' reports on x_t, the model before this round.
+        stops_early: True if the run ends after this round because of [evaluation] patience.
         unlike: The reported build of each newly joined device whose floating-point results differ
             from the server's.
         staleness: The age in rounds of each cached update that the aggregator received, by device
@@ -131,7 +116,8 @@ class RoundRecord:
     stray: tuple[tuple[int, str], ...] = ()
     seconds: float = 0.0
     phases: Mapping[str, float] = field(default_factory=dict)
-    claimed: tuple[ClaimedMetrics, ...] = ()
+    sites: Mapping[str, float] = field(default_factory=dict)
+    stops_early: bool = False
     unlike: Mapping[int, str] = field(default_factory=dict)
     staleness: Mapping[int, int] = field(default_factory=dict)
     simulated_seconds: float | None = None
@@ -147,7 +133,8 @@ class RoundRecord:
 
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""
-        return {"round": self.round, **metrics_to_json(self.metrics)}
+        sites = {"sites": self.sites} if self.sites else {}
+        return {"round": self.round, **metrics_to_json(self.metrics), **sites}
 
     def to_json(self) -> dict[str, Any]:
         """The line of rounds.jsonl; empty optional keys are omitted."""
@@ -178,6 +165,7 @@ class RoundRecord:
             "recovered": sorted(self.participation.recovered),
             "unlike": _with_string_keys(self.unlike),
             "claimed": self._claims_to_json(),
+            "stops_early": self.stops_early,
             "streams": self.stream_bytes,
             "framing": self.framing,
             "replies": self.replies,
@@ -189,11 +177,12 @@ class RoundRecord:
         return {**line, "seconds": self.seconds}
 
     def _claims_to_json(self) -> dict[str, Any]:
+        reports = self.participation.reports
         claims = {
             "samples": _with_string_keys(self.participation.samples),
             "held_out": _with_string_keys(self.participation.held_out),
             "steps": _with_string_keys(self.participation.steps),
-            "metrics": [metrics.to_json() for metrics in self.claimed],
+            "reports": {str(i): reports[i]._asdict() for i in sorted(reports)},
         }
         return {key: claim for key, claim in claims.items() if claim}
 
@@ -229,6 +218,7 @@ class RoundRecord:
                 pending=frozenset(line.get("pending", ())),
                 too_late={int(i): round for i, round in line.get("too_late", {}).items()},
                 attack_sees_cache=line.get("attack_sees_cache", False),
+                reports={int(i): SiteReport(**x) for i, x in claimed.get("reports", {}).items()},
                 was_networked="phases" in line,
             ),
             bytes=line.get("bytes", {}),
@@ -242,7 +232,8 @@ class RoundRecord:
             suspects=tuple(line.get("suspects", ())),
             stray=tuple((device, why) for device, why in line.get("stray", ())),
             seconds=line.get("seconds", 0.0),
-            claimed=tuple([ClaimedMetrics(**metrics) for metrics in claimed.get("metrics", ())]),
+            sites=line.get("sites", {}),
+            stops_early=line.get("stops_early", False),
             unlike={int(device): str(build) for device, build in line.get("unlike", {}).items()},
             staleness={int(i): rounds for i, rounds in line.get("staleness", {}).items()},
             simulated_seconds=line.get("simulated_seconds"),
@@ -280,12 +271,14 @@ def read_participation(
 ) -> tuple[Participation, ...]:
     """Read the participation of the first `rounds` rounds of a rounds.jsonl file.
 
-    For an audited run, all rounds are read, because catching an attacker late adds rounds.
+    For an audited run, all rounds are read, because catching an attacker late adds rounds. A run
+    that stopped early may have fewer.
 
     Raises:
         ConfigError: A line is invalid, or rounds are missing.
     """
     participation: list[Participation] = []
+    stops_early = False
     for number, line in enumerate(lines):
         if number >= rounds and not (participation and participation[-1].audit):
             break
@@ -297,7 +290,8 @@ def read_participation(
             message = f"line {number + 1} is not a valid rounds.jsonl record: {reason}"
             raise ConfigError(message, code="unreadable") from error
         participation.append(record.participation)
-    if (found := len(participation)) < rounds:
+        stops_early = record.stops_early
+    if (found := len(participation)) < rounds and not stops_early:
         hint = f"; add --set rounds={found} to replay only those" if found else ""
         message = f"has only {found} of the experiment's {rounds} rounds{hint}"
         raise ConfigError(message, code="mismatch")
@@ -314,6 +308,7 @@ def _check(record: RoundRecord, number: int, devices: int) -> None:
         *ids,
         *samples,
         *held_out,
+        *participation.reports,
         *participation.steps,
         *participation.excluded,
         *participation.sent,

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from comlad.runs._bytes import Bytes
 from comlad.runs._findings import Finding
+from comlad.runs._metrics import Metrics
 from comlad.runs._staleness import device_staleness
 from comlad.runs._totals import Totals
 
@@ -59,6 +60,7 @@ class RunStatus(NamedTuple):
     closed_rounds: int
     loss: float | None  # from the last evaluation; None if there was none, or if not finite
     accuracy: float | None
+    metrics: Metrics  # the latest values of all metrics, including the combined site metrics
     seconds: float  # the total duration of the closed rounds
     phases: Mapping[str, float]  # as in `RoundRecord`
     bytes: Bytes
@@ -85,6 +87,7 @@ class RunStatus(NamedTuple):
             closed_rounds=totals.rounds,
             loss=totals.metrics.get("loss"),
             accuracy=totals.metrics.get("accuracy"),
+            metrics=totals.all_metrics,
             seconds=totals.seconds,
             phases=dict(totals.phases),
             bytes=totals.bytes,

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics
 from comlad.runs._records import RoundRecord
+from comlad.runs._sites import SiteReport, site_metrics
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.
@@ -34,6 +35,8 @@ class Totals:
         self.phases: dict[str, float] = {}
         self.metrics: Metrics = {}  # from the last evaluation
         self.evaluated = 0  # the number of rounds at that evaluation
+        self.sites: dict[str, Any] = {}  # the latest combined "metrics", and their "rounds"
+        self.stopped_early = False
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
         self.skipped, self.last_skipped = 0, ""  # the number of skipped rounds, and the last reason
         self.decode_failed = 0
@@ -78,6 +81,7 @@ class Totals:
                 self.loss_range = [min(losses), max(losses)]
         if record.skipped is not None:
             self.skipped, self.last_skipped = self.skipped + 1, record.skipped
+        self.stopped_early = record.stops_early
         self.decode_failed += record.decode_failed
         self.excluded = sorted(record.participation.excluded)
         self.pending = sorted(record.participation.pending)
@@ -184,9 +188,21 @@ class Totals:
             claim.update(cut_short=count, mean_steps=mean + (steps - mean) / count)
         for device, build in record.unlike.items():
             self.unlike[str(device)] = build
-        for metrics in record.claimed:
-            claimed = metrics.to_json()
-            self.claimed[claimed.pop("device")].update(claimed)
+        self.add_reports(record.round, record.participation.reports, record.sites)
+
+    def add_reports(
+        self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
+    ) -> None:
+        """Add the devices' reports, and the combined metrics of the model after `rounds` rounds."""
+        for device, report in reports.items():
+            self.claimed[device].update(report._asdict())
+        if combined:
+            self.sites = {"rounds": rounds, "metrics": dict(combined)}
+
+    @property
+    def all_metrics(self) -> Metrics:
+        """The latest metrics of the server, followed by the latest combined site metrics."""
+        return {**self.metrics, **site_metrics(self.sites.get("metrics", {}))}
 
     def add_bytes(self, table: Mapping[str, Any]) -> None:
         """Add the bytes of a line of rounds.jsonl, or of `bytes_to_json`."""

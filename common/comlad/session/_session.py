@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from comlad.config import error_context, unknown
 from comlad.engine import (
     Cohort,
     DeviceStates,
@@ -33,16 +34,20 @@ from comlad.errors import RoundError
 from comlad.estimators import StateVectors, Vector
 from comlad.method import Method
 from comlad.runs import (
+    SITE_PREFIX,
     ByteCount,
     Estimates,
     Evaluation,
     Metrics,
     Participation,
     RoundRecord,
+    SiteEvaluation,
+    SiteReport,
     Totals,
     finite,
     measure_replies,
 )
+from comlad.session._selection import Best, Selection
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast, Inbox
 
@@ -92,7 +97,7 @@ class OpenRound:
         estimator_states: The server's estimator states before the round, for devices to recover.
         is_measured: True if the record includes the distance and the duration of each reply.
         reply_seconds: The time from the broadcast to the reply, by the devices of each stream.
-        attack_sees_cache: As in `Participation`.
+        attack_sees_cache, reports: As in `Participation`.
     """
 
     def __init__(
@@ -104,6 +109,7 @@ class OpenRound:
         self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
         self.reply_seconds: dict[tuple[int, ...], float] = {}
         self.attack_sees_cache = False
+        self.reports: dict[int, SiteReport] = {}
         self.byte_count = ByteCount(replies.method.device_count)
         self.inbox = Inbox(replies, self.byte_count)
 
@@ -114,6 +120,7 @@ class OpenRound:
         for device in recorded.rejected.keys() & self.cohort.missing:
             self.cohort.reject(device, recorded.rejected[device])
         self.cohort.arrived.update(recorded.arrived)
+        self.reports.update(recorded.reports)
 
 
 class ClosedRound(NamedTuple):
@@ -122,12 +129,14 @@ class ClosedRound(NamedTuple):
     Args:
         state: The server's state after the round.
         pending: The devices whose replies may count in a later round.
+        sites: The reports on the model that the round started from; None if there are none.
     """
 
     opened: OpenRound
     state: ServerState
     outcome: Outcome
     pending: frozenset[int] = frozenset()
+    sites: SiteEvaluation | None = None
 
     def participation(self) -> Participation:
         """The outcome for each device, without the fields of hooks."""
@@ -149,6 +158,7 @@ class ClosedRound(NamedTuple):
             pending=self.pending,
             too_late=cohort.too_late,
             attack_sees_cache=self.opened.attack_sees_cache,
+            reports=self.opened.reports,
         )
 
 
@@ -158,6 +168,7 @@ class _Recorded(NamedTuple):
     state: ServerState
     samples: Mapping[int, int]
     hooks: Mapping[str, HookState]
+    selection: Selection
 
 
 class Session:
@@ -188,7 +199,15 @@ class Session:
                 snapshot.samples(),
                 self.totals.excluded,
             )
-        self.hooks = job.hooks(self.roster, self.state, snapshot.hook_states() if snapshot else {})
+        saved = snapshot.hook_states() if snapshot else {}
+        self.hooks = job.hooks(self.roster, self.state, saved)
+        self._selection = Selection(job.evaluation).restored(saved.get("selection"))
+        if snapshot is None:
+            self._select_initial()
+        name = job.evaluation.monitored
+        if name and not name.startswith(SITE_PREFIX) and name not in self._initial:
+            with error_context("[evaluation]"):
+                raise unknown("metric", name, [*self._initial, f"{SITE_PREFIX}NAME"])
         self.is_resumable = True  # false once the model has diverged
         # After the last round in the totals, and after the last round that has a record.
         self._recorded = self._latest = self._capture(self.state)
@@ -203,7 +222,16 @@ class Session:
 
     @property
     def is_over(self) -> bool:
-        return self.failure is not None or self.state.round >= self.rounds
+        return self.failure is not None or self.state.round >= self.rounds or self._stops_early
+
+    @property
+    def _stops_early(self) -> bool:
+        return self._selection.should_stop and self.state.round < self.rounds
+
+    @property
+    def best(self) -> Best | None:
+        """The best model of the recorded rounds; None unless [evaluation] selects one."""
+        return self._recorded.selection.best
 
     @property
     def recorded_model(self) -> Vector:
@@ -218,6 +246,12 @@ class Session:
     def replace_job(self, job: Job) -> None:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
         self._job, self._initial = job, job.evaluate(self.state.model, buffers=self.state.buffers)
+        self._select_initial()
+        self._recorded = self._latest = self._capture(self.state)
+
+    def _select_initial(self) -> None:
+        selection = Selection(self._job.evaluation)
+        self._selection = selection.after_server(self.state, self._initial)
 
     def open_round(self, connected: Collection[int] | None = None) -> OpenRound:
         """Plan the next round, drawing its participants from the connected devices."""
@@ -240,7 +274,37 @@ class Session:
         for hook in self.hooks:
             hook.closed(self.state, outcome.distances)
         self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
-        return ClosedRound(opened, self.state, outcome, frozenset(self.roster.busy))
+        sites, plan, cohort = None, opened.plan, opened.cohort
+        if opened.reports:
+            asked = {*(plan.participants or cohort.devices)}.difference(cohort.late)
+            f = self.roster.devices.tolerated_per_round
+            sites = self._sites(plan.round, opened.reports, asked, cohort.missing, f)
+            self._selection = self._selection.after_sites(plan, sites)
+        return ClosedRound(opened, self.state, outcome, frozenset(self.roster.busy), sites)
+
+    def add_final_reports(
+        self, reports: Mapping[int, SiteReport], missing: Collection[int] = ()
+    ) -> None:
+        """Add the reports on the final model to the summary; those of `missing` may be late."""
+        devices, state = self.roster.devices, self._recorded.state
+        sites = self._sites(state.round, reports, range(devices.count), missing, devices.tolerated)
+        self.totals.add_reports(state.round, reports, sites.combined())
+        selection = self._selection.after_sites(state, sites)
+        self._recorded = self._recorded._replace(selection=selection)
+
+    def _sites(
+        self,
+        round: int,
+        reports: Mapping[int, SiteReport],
+        asked: Collection[int],
+        missing: Collection[int],
+        f: int,
+    ) -> SiteEvaluation:
+        """Select the reports on x_t of the devices that were asked and are not excluded."""
+        valid = {*asked}.difference(self.roster.last_excluded)
+        own = {i: each.metrics for i, each in reports.items() if each.round == round and i in valid}
+        late = missing if self.roster.devices.missing == "late" else ()
+        return SiteEvaluation(own, frozenset(asked).difference(late), f)
 
     def record(
         self, closed: ClosedRound, seconds: float = 0.0, simulated_seconds: float | None = None
@@ -255,17 +319,23 @@ class Session:
             record = replace(record, simulated_seconds=simulated_seconds)
         if self.is_evaluated(closed):
             record = replace(record, metrics=self.evaluation(closed)())
-        self.add(record)
-        return record
+        return self.add(record)
 
     def is_evaluated(self, closed: ClosedRound) -> bool:
         """Return True if the model after this round is due for evaluation."""
         rounds = closed.state.round
-        return rounds == self.rounds or self._job.evaluation.is_due(rounds, self._job.rounds)
+        is_last = rounds == self.rounds or self._stops_early
+        return is_last or self._job.evaluation.is_due(rounds, self._job.rounds)
+
+    def may_stop_after(self, closed: ClosedRound) -> bool:
+        """Return True if this round must be recorded before the next one opens."""
+        evaluation = self._job.evaluation
+        stops_by_server = evaluation.patience is not None and evaluation.monitored in self._initial
+        return stops_by_server and self.is_evaluated(closed)
 
     def new_record(self, closed: ClosedRound, seconds: float) -> RoundRecord:
         """Create a round's record without its metrics. The record holds no model."""
-        opened, state, outcome, _ = closed
+        opened, state, outcome, *_ = closed
         cohort, sent = opened.cohort, opened.byte_count.totals()
         participation = closed.participation()
         for hook in self.hooks:
@@ -287,6 +357,7 @@ class Session:
             suspects=outcome.suspects,
             stray=tuple(opened.replies.stray),
             seconds=seconds,
+            sites=closed.sites.combined() if closed.sites else {},
             staleness={i: cohort.round - update.round for i, update in aggregated.items()},
         )
 
@@ -300,13 +371,16 @@ class Session:
         estimates = self._job.evaluation.estimates(closed.opened.plan, state)
         return partial(self._job.evaluate, state.model, estimates, state.buffers)
 
-    def add(self, record: RoundRecord) -> None:
-        """Add the next round's complete record to the totals.
+    def add(self, record: RoundRecord) -> RoundRecord:
+        """Add the next round's complete record to the totals, and return it for writing.
 
         If the model has diverged, the run ends with this round even if later rounds have closed.
         """
         self.totals.add(record)
         evaluated, self._evaluated = self._evaluated, None
+        if evaluated is not None and self._job.evaluation.monitored in record.metrics:
+            selection = self._selection.after_server(evaluated, record.metrics)
+            self._selection, self._latest = selection, self._latest._replace(selection=selection)
         if self._latest.state.round == record.round + 1:
             self._recorded = self._latest
         if record.metrics.get("loss", 0.0) is None:
@@ -315,11 +389,17 @@ class Session:
             self._recorded = self._capture(self.state)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
+        elif self._stops_early and self.state.round == record.round + 1:
+            return replace(record, stops_early=True)
+        return record
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
         summary = {"initial": self._initial, "totals": self.totals.to_json()}
-        return Snapshot.of(*self._recorded, summary, device_states or {})
+        state, samples, hooks, selection = self._recorded
+        if selection.best is not None:
+            hooks = {**hooks, "selection": selection.state()}
+        return Snapshot.of(state, samples, hooks, summary, device_states or {})
 
     def summary(
         self,
@@ -338,17 +418,23 @@ class Session:
             strangers: The number of connections that were rejected before a device joined.
             unfinished: The bytes of rounds that have no record, from `Totals.bytes_to_json`.
         """
-        (state, samples, _), totals = self._recorded, self.totals
+        (state, samples, _, selection), totals = self._recorded, self.totals
         if unfinished:
             (totals := deepcopy(totals)).add_bytes(unfinished)
         summary = self._job.summarize(state, samples, self._initial, totals)
         summary["faults"]["strangers"] = strangers
         summary |= {"engine": engine, "wall_seconds": wall_seconds}
         summary["versions"] = {**versions, "numpy": np.__version__}
+        summary |= selection.summary()
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
+        elif self._stops_early:
+            summary["stopped_early"] = True
+        elif (name := self._job.evaluation.monitored) and selection.best is None:
+            warning = f"there is no best model, because too few devices reported {name}"
+            summary["warnings"] = [*summary.get("warnings", ()), f"{warning}; use --report"]
         return summary
 
     def _capture(self, state: ServerState) -> _Recorded:
         hooks = {hook.name: hook.state() for hook in self.hooks}
-        return _Recorded(state, self.roster.samples, hooks)
+        return _Recorded(state, self.roster.samples, hooks, self._selection)

@@ -44,6 +44,7 @@ class SimulatedDevices:
 
     Attributes:
         payloads: The replies that have been computed, by device id; None for an empty reply.
+        metrics: The metrics that devices report with these replies, by device id.
         omniscient: The attackers that use the honest devices' updates.
         deferred: The attackers that wait for the round's honest replies before they compute.
         remote: The attackers that were separate processes in the run that is being replayed.
@@ -64,6 +65,7 @@ class SimulatedDevices:
         self.omniscient = attackers if is_omniscient(group) else frozenset[int]()
         self.deferred = self.remote = frozenset[int]()
         self.payloads: dict[int, Payload | None] = {}
+        self.metrics: dict[int, Mapping[str, float]] = {}
         self._after: dict[int, DeviceState] = {}  # the states if these replies are accepted
         self._simulated: dict[int, DeviceStates] = {}  # by attacker; see `_compute_remote`
 
@@ -143,6 +145,11 @@ class SimulatedDevices:
             assignment = assignment.with_steps(counts, group.method.local.settings.steps)
         payloads, after = device_messages(group, assignment, before)
         self._observe(assignment, payloads)
+        if (evaluator := group.method.local.evaluator) is not None:
+            for device in group.devices:
+                self.metrics[device] = evaluator.round_metrics(
+                    device, plan.round, assignment.model, assignment.buffers
+                )
         for hook in self._hooks:
             payloads = hook(group.devices, payloads, before, after)
         self.payloads.update(zip(group.devices, payloads, strict=True))

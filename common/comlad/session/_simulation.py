@@ -17,14 +17,14 @@ from comlad.engine import (
 )
 from comlad.errors import RoundError
 from comlad.network import Fleet
-from comlad.runs import Direction, Participation, RoundRecord
+from comlad.runs import Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, Process, Replay
 from comlad.session._clock import SimulatedClock
 from comlad.session._session import ClosedRound, Job, OpenRound, Session
 from comlad.session._simulated_devices import Observer, SimulatedDevices
 from comlad.session._simulated_hooks import simulated_hooks
 from comlad.session._snapshot import Snapshot
-from comlad.wire import reply_bound, reply_size
+from comlad.wire import encode_report, parse_report, reply_bound, reply_size
 
 
 class SimulatedJob(Job, Protocol):
@@ -149,6 +149,16 @@ class Simulation:
         self._mark_recorded()
         return record
 
+    def finish(self) -> None:
+        """Give the final model to the devices, and add their metrics to the summary."""
+        session, reports = self.session, dict[int, SiteReport]()
+        if session.failure is None and (evaluator := session.method.local.evaluator) is not None:
+            model, buffers = session.recorded_model, session.recorded_buffers
+            for process in self._network.processes:
+                metrics = [evaluator.final_metrics(i, model, buffers) for i in process]
+                reports |= parse_report(encode_report(session.state.round, metrics), process)[1]
+            session.add_final_reports(reports)
+
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded is not None
@@ -204,6 +214,7 @@ class _Network:
         """Let a source of arrivals run a round."""
         self._opened, cohort = opened, opened.cohort
         self._models_before, self._deferred = dict(self.models), set[int]()
+        self._is_replay = source.is_replay
         source.exchange(self, cohort, self._roster)
         if source.is_replay and not opened.plan.max_staleness:  # every Round is answered
             silent = filter(cohort.arrived.isdisjoint, self._processes_of(cohort.sent))
@@ -250,6 +261,19 @@ class _Network:
         opened, computed = self._opened, self._devices.payloads
         payloads = [computed.get(i) if i in devices else None for i in range(self._count)]
         opened.inbox.receive_simulated(self._processes_of(devices), payloads)
+        for process in self._processes_of(devices) if self._devices.metrics else ():
+            self._report(process, devices)
+
+    def _report(self, process: Process, devices: set[int]) -> None:
+        """Send the Report that precedes the reply of these devices."""
+        opened, computed = self._opened, self._devices.metrics
+        metrics = [computed.pop(i, {}) if i in devices else {} for i in process]
+        if any(metrics):
+            round = opened.cohort.round_of(min(devices.intersection(process)))
+            message = encode_report(round, metrics)
+            opened.byte_count.add_message(Direction.UP, [process], len(message))
+            if not self._is_replay:  # a replay uses the recorded reports
+                opened.reports |= parse_report(message, process)[1]
 
     def _processes_of(self, devices: set[int]) -> Sequence[Process]:
         if len(devices) == self._count:

@@ -42,7 +42,14 @@ from comlad.wire._control import (
 from comlad.wire._inbox import Inbox
 from comlad.wire._model_copy import ModelCopy, ModelMismatchError
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad.wire._reports import encode_report, is_report, parse_report
+from comlad.wire._reports import (
+    check_metrics,
+    decode_final_model,
+    encode_final_model,
+    encode_report,
+    is_report,
+    parse_report,
+)
 from comlad.wire._round_decoder import RoundDecoder
 from comlad.wire._uplink import (
     ends_reply,
@@ -79,13 +86,16 @@ __all__ = [
     "RoundDecoder",
     "Uploads",
     "Welcome",
+    "check_metrics",
     "count_state_message",
     "decode_dataset",
     "decode_estimator_state",
+    "decode_final_model",
     "decode_welcome",
     "encode_checkpoints",
     "encode_dataset",
     "encode_estimator_state",
+    "encode_final_model",
     "encode_finished",
     "encode_join",
     "encode_ready",

@@ -178,8 +178,12 @@ def _parse_scales(data: bytes, columns: int) -> Scales | None:
     return Scales(*numbers)
 
 
-def encode_join(devices: Sequence[int], process_key: bytes = b"") -> bytes:
-    join = pb.Join(device_ids=devices, protocol=PROTOCOL, process_key=process_key)
+def encode_join(
+    devices: Sequence[int], process_key: bytes = b"", *, wants_model: bool = False
+) -> bytes:
+    join = pb.Join(
+        device_ids=devices, protocol=PROTOCOL, process_key=process_key, wants_model=wants_model
+    )
     return pb.TrainRequest(join=join).SerializeToString()
 
 

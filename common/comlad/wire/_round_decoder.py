@@ -22,7 +22,7 @@ from comlad.wire._pieces import field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
 # A decoded message from the server.
-Event = Assignment | pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.Finished
+Event = Assignment | pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished
 _Model = NDArray[Any]
 
 # The types in which models are sent.
@@ -111,7 +111,13 @@ class RoundDecoder:
                 if self._copy is not None:
                     self._copy.keep(self._previous.model, message)
                 return self._previous
-            case pb.Rejection() | pb.Checkpoints() | pb.StateRequest() | pb.Finished():
+            case (
+                pb.Rejection()
+                | pb.Checkpoints()
+                | pb.StateRequest()
+                | pb.FinalModel()
+                | pb.Finished()
+            ):
                 return message
         found = "empty" if message is None else type(message).__name__
         raise MessageError(

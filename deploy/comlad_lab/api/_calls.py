@@ -17,7 +17,6 @@ from comlad.experiment import (
     prepare,
     read_experiment,
     read_experiment_file,
-    with_device_data,
 )
 from comlad.process.threads import restoring_torch_threads
 from comlad.runs import check_steps, metrics_from_json
@@ -26,7 +25,14 @@ from comlad_lab.api._plain_tables import assignments, plain
 from comlad_lab.commands import require_packages
 from comlad_lab.histogram import count_classes
 from comlad_lab.progress import progress as shown_progress
-from comlad_lab.run import NO_CHECKPOINTS, CheckpointOptions, Engine, check_and_warn, run_prepared
+from comlad_lab.run import (
+    NO_CHECKPOINTS,
+    CheckpointOptions,
+    Engine,
+    check_and_warn,
+    run_prepared,
+    with_local_data,
+)
 from comlad_server.checkpoints import with_checkpoint_scales
 
 logger = logging.getLogger(__name__)
@@ -52,6 +58,7 @@ def run(
     *,
     engine: Engine = "inprocess",
     data: str | None = None,
+    report: bool = False,
     out: str | os.PathLike[str] | None = None,
     start_from: str | os.PathLike[str] | None = None,
     resume: bool = False,
@@ -66,6 +73,7 @@ def run(
         changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
         engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
         data: The devices' local data, such as "hospital-{device}.csv".
+        report: Make honest devices hold out part of `data`, and report their metrics on it.
         out: The directory for results and checkpoints. By default, no files are kept.
         start_from: A run directory or a .npy file with the initial model.
         resume: Continue the run in `out` from its last checkpoint.
@@ -82,6 +90,8 @@ def run(
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
     if resume and out is None:
         raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
+    if report and data is None:
+        raise ConfigError("report=True requires data=PATH", key="data", code="missing")
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
     is_local = engine == "inprocess"
@@ -96,7 +106,7 @@ def run(
     if resume and out is not None:
         prepared = with_checkpoint_scales(Path(out), prepared, None)
     if data is not None:
-        prepared = with_device_data(prepared, data)
+        prepared = with_local_data(prepared, data, report=report)
     check_and_warn(prepared)
     for line in describe_filled_in(prepared.experiment) if progress else ():
         print(line, file=sys.stderr)

@@ -16,6 +16,7 @@ from comlad.runs import RunReader
 from comlad_lab.commands import require_packages
 from comlad_lab.histogram import ClassCounts, draw_histograms
 from comlad_lab.text import describe_summary
+from comlad_server.output_directory import BEST
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
     from pandas import DataFrame
@@ -28,7 +29,9 @@ class FinishedRun:
     """The results of `comlad.run`, in memory.
 
     Attributes:
-        metrics: The final metrics by name, such as "loss" and "accuracy"; NaN if not finite.
+        metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
+        site_metrics: The latest metrics that each device reported, by device id.
+        best_model: The model that [evaluation] minimize or maximize selected, if any.
         model: The final model, shape (Q,); float64, or float32 for a neural network.
         buffers: Its buffers, such as BatchNorm statistics, shape (B,); empty if it has none.
         summary: The contents of summary.json.
@@ -36,16 +39,21 @@ class FinishedRun:
 
     def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
         reader = RunReader(directory)
-        self._rows = [reader.totals.row(record) for record in reader.read()]
+        self._rows = reader.rows()
         self._data, self._classes = data, classes
         self.metrics: dict[str, float] = {
             name: np.nan if value is None else value
-            for name, value in reader.totals.metrics.items()
+            for name, value in reader.totals.all_metrics.items()
         }
         self.model: NDArray[np.float64] = np.load(directory / "model.npy")
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self.summary: dict[str, Any] = reader.ended()
+        claims = enumerate(reader.totals.claimed)
+        self.site_metrics = {i: dict(each["metrics"]) for i, each in claims if "metrics" in each}
+        self.best_model: NDArray[np.float64] | None = None
+        if "best" in self.summary:
+            self.best_model = np.load(directory / BEST / "model.npy")
 
     @cached_property
     def rounds(self) -> "DataFrame":

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, require
+from comlad.runs import SITE_PREFIX
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import RunResult, measure
@@ -96,7 +97,7 @@ class Cells:
         return is_target or self.value_of(column) == "uplink_bytes"
 
     def is_percent(self, value: str) -> bool:
-        is_fraction = len(self.values) == 1 or value in ACCURACIES
+        is_fraction = len(self.values) == 1 or value.removeprefix(SITE_PREFIX) in ACCURACIES
         return self.options.percent and is_fraction and self.target is None
 
     def largest_is_best(self, column: str) -> bool:
@@ -105,7 +106,7 @@ class Cells:
     def _prefers_large(self, value: str) -> bool:
         if self.options.best is not None:
             return self.options.best == "largest"
-        return value in (*ACCURACIES, "r2", "saving")
+        return value.removeprefix(SITE_PREFIX) in (*ACCURACIES, "r2", "saving")
 
     def _axes(self) -> tuple[list[str], str | None]:
         """The row axes and the column axis; the latter is None if each column shows a value."""

@@ -57,6 +57,7 @@ class _Settings:
         claims: The function that yields the claims, as "FILE.py:FUNCTION".
         claims_after: Earlier rounds at which the claims are also evaluated.
         data: The device data as in `comlad run --data`; "{seed}" is replaced by the seed.
+        report: As `comlad run --report`; it adds metrics such as "site_accuracy".
     """
 
     title: str = ""
@@ -68,6 +69,7 @@ class _Settings:
     claims_after: tuple[int, ...] = ()
     engine: Engine = "inprocess"
     data: str | None = None
+    report: bool = False
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ class Study(_Settings):
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
         require(len(self.seeds) > 0, "seeds", self.seeds, "must contain at least one seed")
+        require(bool(self.data) or not self.report, "report", True, "requires the key data")
         is_unique = len({*self.seeds}) == len(self.seeds)
         require(is_unique, "seeds", self.seeds, "must not contain duplicates")
         for axis, labels in self.axes.items():

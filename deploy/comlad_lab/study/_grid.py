@@ -67,8 +67,9 @@ class StudyResults:
 
     @property
     def default_metric(self) -> str:
-        """Accuracy or perplexity if available, otherwise loss."""
-        return next((name for name in ("accuracy", "perplexity") if name in self.metrics), "loss")
+        """Accuracy or perplexity if available, otherwise loss; the server's before the sites'."""
+        names = "accuracy", "perplexity", "loss", "site_accuracy", "site_loss", *self.metrics
+        return next((name for name in names if name in self.metrics), "loss")
 
     @property
     def seconds_name(self) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from comlad.config import is_reference
 from comlad.errors import ConfigError, describe_exception
+from comlad.runs import SITE_PREFIX
 from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._workers import Job
@@ -61,4 +62,6 @@ def _named_values(study: Study) -> Iterator[tuple[str, str]]:
             named.append(("[table] value", table.value))
         else:  # in a list, accuracy is optional
             named += [("[table] value", name) for name in table.value or () if name != "accuracy"]
+    # Only a finished run shows which metrics its devices report.
+    named = [(key, name) for key, name in named if not name.startswith(SITE_PREFIX)]
     return ((key, name) for key, name in named if name != "loss" and not is_reference(name))

@@ -17,7 +17,17 @@ from comlad.datasets import source_files
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.problems import Pretrained
-from comlad.runs import Bytes, Metrics, RunReader, Totals, metrics_from_json, model_sha256, reading
+from comlad.runs import (
+    Bytes,
+    Metrics,
+    RoundRecord,
+    RunReader,
+    Totals,
+    metrics_from_json,
+    model_sha256,
+    reading,
+    site_metrics,
+)
 from comlad_deploy.files import write_file
 from comlad_lab.text import devices_in_a_round
 
@@ -70,7 +80,8 @@ class RunResult:
     def of_curve(cls, points: Sequence["CurvePoint"], **others: Any) -> "RunResult":
         """Build a result from all evaluations, including that of the initial model."""
         rounds, metrics, uplink, seconds, traffic = map(list, zip(*points, strict=True))
-        curves = {name: [_number(each.get(name)) for each in metrics] for name in metrics[-1]}
+        names = dict.fromkeys(name for each in reversed(metrics) for name in each)
+        curves = {name: [_number(each.get(name)) for each in metrics] for name in names}
         return cls(rounds, curves, uplink, seconds, traffic=traffic, **others)
 
     @property
@@ -200,6 +211,8 @@ def result_key(
     data: str | None = None,
     digest_of: Callable[[Path], str] = file_sha256,
     baseline: object = None,
+    *,
+    report: bool = False,
 ) -> str:
     """The cache key of a run: a digest of everything that determines its result.
 
@@ -220,6 +233,8 @@ def result_key(
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
     if baseline is not None:
         content["baseline"] = repr(baseline)
+    if report:
+        content["report"] = True
     if data is not None:
         content["data"] = data
     if data_files := _data_files(tables["problem"], data, experiment.devices.count):
@@ -249,17 +264,51 @@ def curve_point(totals: Totals) -> CurvePoint:
     return totals.rounds, totals.metrics, totals.bytes["up"]["message"], seconds, traffic
 
 
+class Evaluations:
+    """Collects a run's curve: the server's evaluations, or the sites' if the server has none."""
+
+    def __init__(self) -> None:
+        self._last: CurvePoint = 0, {}, 0, 0.0, 0
+        self._of_server: list[CurvePoint] = []
+        self._of_sites: dict[int, CurvePoint] = {}
+
+    def add(self, record: RoundRecord, totals: Totals) -> None:
+        """Add a round that `totals` already includes."""
+        self._add_sites(record.sites)  # they describe the model before the round
+        self._last = curve_point(totals)
+        if record.metrics:
+            self._of_server.append(self._last)
+
+    def _add_sites(self, combined: Mapping[str, float]) -> None:
+        if combined:
+            self._of_sites[self._last[0]] = self._last[0], site_metrics(combined), *self._last[2:]
+
+    def result(self, summary: Mapping[str, Any]) -> RunResult:
+        """Build the result of the run from the contents of its summary.json."""
+        if (sites := summary.get("sites")) and sites["rounds"] == self._last[0]:
+            self._add_sites(sites["metrics"])
+        of_sites = {rounds: point[1] for rounds, point in self._of_sites.items()}
+        points = self._of_server or [point for point in self._of_sites.values() if point[0]]
+        merged = [(p[0], {**p[1], **of_sites.get(p[0], {})}, *p[2:]) for p in points]
+        return result_of(summary, merged, of_sites.get(0))
+
+
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     """Read the experiment and the result from an output directory of `comlad run`."""
-    run = RunReader(directory)
-    evaluations = [curve_point(run.totals) for record in run.read() if record.metrics]
+    run, evaluations = RunReader(directory), Evaluations()
+    for record in run.read():
+        evaluations.add(record, run.totals)
     with reading(directory / "summary.json"):
-        return run.ended()["experiment"], result_of(run.ended(), evaluations)
+        return run.ended()["experiment"], evaluations.result(run.ended())
 
 
-def result_of(summary: Mapping[str, Any], evaluations: Sequence[CurvePoint]) -> RunResult:
+def result_of(
+    summary: Mapping[str, Any],
+    evaluations: Sequence[CurvePoint],
+    initial_sites: Metrics | None = None,
+) -> RunResult:
     """Build a result from the contents of summary.json and the evaluations during training."""
-    initial = 0, metrics_from_json(summary["initial"]), 0, 0.0, 0
+    initial = 0, {**metrics_from_json(summary["initial"]), **(initial_sites or {})}, 0, 0.0, 0
     network = summary.get("network", {})
     findings = summary.get("audit", {}).get("caught", ())
     return RunResult.of_curve(

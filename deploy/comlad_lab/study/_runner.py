@@ -83,7 +83,9 @@ class Runner:
             tables, data = study.run_of(variant, seed)
             try:
                 experiment, fedbuff = read_variant(tables, study.directory, study.engine)
-                key = result_key(experiment, study.engine, data, self._digest, fedbuff)
+                key = result_key(
+                    experiment, study.engine, data, self._digest, fedbuff, report=study.report
+                )
             except ConfigError as error:
                 self._invalid[labels] = error
                 return
@@ -96,7 +98,7 @@ class Runner:
                 self._warnings.setdefault(warning, variant)
             name = f"{variant}, seed {seed}"
             kept = self._store.directory / key if self._options.keep_runs else None
-            job = Job(key, name, tables, study.directory, study.engine, data, kept)
+            job = Job(key, name, tables, study.directory, study.engine, data, kept, study.report)
             self._jobs[labels, seed] = job
 
     def kept_runs(self) -> list[Path]:

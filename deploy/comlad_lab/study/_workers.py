@@ -27,14 +27,13 @@ from comlad.experiment import (
     experiment_warnings,
     prepare,
     run_warnings,
-    with_device_data,
 )
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.cores import usable_cores
 from comlad.session import Simulation
-from comlad_lab.run import run_prepared
+from comlad_lab.run import run_prepared, with_local_data
 from comlad_lab.study._fedbuff import read_variant, run_fedbuff
-from comlad_lab.study._run_result import RunResult, curve_point, read_run, result_key, result_of
+from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,12 +50,13 @@ class Job:
     engine: str
     data: str | None = None
     out: Path | None = None
+    report: bool = False
 
     def prepare(self) -> Prepared:
         """Load the data; raises ConfigError if the run cannot start."""
         prepared = prepare(read_variant(self.tables, self.directory, self.engine)[0])
         if self.data is not None:
-            prepared = with_device_data(prepared, self.data)
+            prepared = with_local_data(prepared, self.data, report=self.report)
         prepared.check_device_data()
         prepared.check_weights()
         if (network := prepared.experiment.network) is not None:
@@ -73,7 +73,10 @@ def compute(job: Job) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
         experiment, fedbuff = read_variant(job.tables, job.directory, job.engine)
-        if result_key(experiment, job.engine, job.data, baseline=fedbuff) != job.key:
+        if (
+            result_key(experiment, job.engine, job.data, baseline=fedbuff, report=job.report)
+            != job.key
+        ):
             return RunResult(failure="an input file or comlad itself changed since the study began")
         prepared = job.prepare()
         if job.engine == "processes":
@@ -103,17 +106,17 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
 
 def _simulate(prepared: Prepared) -> RunResult:
     simulation = Simulation(prepared)
-    session, evaluations = simulation.session, []
+    session, evaluations = simulation.session, Evaluations()
     try:
         while not session.is_over:
             started = time.perf_counter()
             closed = simulation.run_round()
             seconds = time.perf_counter() - started
-            if simulation.record(closed, seconds).metrics:
-                evaluations.append(curve_point(session.totals))
+            evaluations.add(simulation.record(closed, seconds), session.totals)
+        simulation.finish()
     except RoundError as error:
         session.failure = error
-    return result_of(session.summary("inprocess", 0.0, {}), evaluations)
+    return evaluations.result(session.summary("inprocess", 0.0, {}))
 
 
 def _run_networked(prepared: Prepared, job: Job) -> RunResult:

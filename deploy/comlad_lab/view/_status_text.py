@@ -9,7 +9,14 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from comlad.config import EXPIRY_WARNING_S
-from comlad.runs import RunState, RunStatus, device_table, readable_bytes
+from comlad.runs import (
+    RunState,
+    RunStatus,
+    describe_metrics,
+    device_table,
+    printable,
+    readable_bytes,
+)
 from comlad_lab.text import describe_layers
 
 if TYPE_CHECKING:  # rich is optional
@@ -114,6 +121,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
             "staleness",
             "mean_staleness",
             "bytes",
+            "reported",
             "claimed",
             "measured",
             "reason",
@@ -135,14 +143,13 @@ def _time_left(status: RunStatus) -> str:
 
 
 def _metrics(status: RunStatus) -> list[str]:
-    """The loss, accuracy, speed and latest checkpoint, if the server has sent them."""
+    """The metrics, speed and latest checkpoint, if the server has sent them."""
     values = {
-        "loss {:.6g}": status.loss,
-        "accuracy {:.4f}": status.accuracy,
         "{:.1f} rounds/s": status.rounds_per_second,
         "checkpoint at round {}": status.checkpoint_round,
     }
-    return [text.format(value) for text, value in values.items() if value is not None]
+    texts = [text.format(value) for text, value in values.items() if value is not None]
+    return [*map(printable, describe_metrics(status.metrics)), *texts]
 
 
 def _caught_texts(status: RunStatus) -> list[str]:
@@ -152,13 +159,7 @@ def _caught_texts(status: RunStatus) -> list[str]:
 
 
 def _devices_text(status: RunStatus) -> str:
-    """The number of connected devices, and the range of any metrics that they report."""
-    text = f"{status.connected} of {len(status.devices)} devices connected"
-    for name in ("accuracy", "loss"):
-        claims = [device.claimed.get(name) for device in status.devices]
-        if values := [claim for claim in claims if claim is not None]:
-            return f"{text}; devices claim {name} {min(values):.4g} to {max(values):.4g}"
-    return text
+    return f"{status.connected} of {len(status.devices)} devices connected"
 
 
 def _expiring_text(status: RunStatus) -> str:

@@ -113,6 +113,8 @@ def _text(
         show("", *table(["staleness", "mean_staleness"]))
     if any(device.claimed for device in status.devices):
         show("", "claimed by the devices, not verified:", *table(["claimed"])[1:])
+    if any("metrics" in device.claimed for device in status.devices):
+        show("", "latest metrics of the devices, not verified:", *table(["reported"])[1:])
     show("", f"faults: {describe_faults(summary['faults'])}")
     if reasons:
         _reasons_table(reasons[:_PRINTED_REASONS]).print(console)

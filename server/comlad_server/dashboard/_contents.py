@@ -9,10 +9,12 @@ from typing import Any
 
 from comlad.config import read_fields
 from comlad.engine import Devices, byzantine_devices
-from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading
+from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 from comlad_server.dashboard._curve import Curve
 
 _MEAN_ROUNDS = 10
+_SELECTION = ("best", "stopped_early")
+_AXES = ("rounds", "up_message_bytes", "seconds")
 
 
 def find_runs(root: Path, depth: int) -> list[Path]:
@@ -39,9 +41,9 @@ class RunContents:
     def view(self, status: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Build the JSON view, with the server's live `status` if there is one.
 
-        `byzantine` is None if the Byzantine devices are redrawn every round. If the server has no
-        evaluation data, `curve` contains the medians of the metrics that devices report. `replies`
-        is averaged over the last 10 measured rounds, because a single round is mostly noise.
+        `byzantine` is None if the Byzantine devices are redrawn every round. `site_curve` has the
+        combined site metrics. `replies` is averaged over the last 10 measured rounds, because a
+        single round is mostly noise.
         """
         run = self._run
         with reading(run.directory):
@@ -49,40 +51,38 @@ class RunContents:
                 self._add(record)
             if not run.totals.rounds:
                 self._clear()
+            elif run.totals.sites.get("rounds") == run.totals.rounds:  # the final model
+                self._add_sites(run.totals.sites["metrics"])
             # Parse only [devices]: other components may require PyTorch.
             devices, seed = read_fields(Devices, run.experiment["devices"]), run.experiment["seed"]
             return {
                 "experiment": run.experiment,
                 "byzantine": None if devices.redraw else sorted(byzantine_devices(devices, seed)),
                 "status": status or run.status().to_json(),
-                "curve": (self._evaluated if run.totals.metrics else self._claimed).columns(),
+                "curve": self._evaluated.columns(),
+                "site_curve": self._sites.columns(),
+                "selection": {key: (run.summary or {}).get(key) for key in _SELECTION},
                 "replies": _means([*self._replies][-1:] if devices.redraw else self._replies),
             }
 
     def _clear(self) -> None:
-        self._evaluated, self._claimed = Curve(), Curve()
+        self._evaluated, self._sites = Curve(), Curve()
+        self._axes = dict.fromkeys(_AXES, 0.0)  # after the last round
         self._replies = deque[ReplyMeasures](maxlen=_MEAN_ROUNDS)
 
     def _add(self, record: RoundRecord) -> None:
         if record.round == 0:
             self._clear()
-        totals = self._run.totals
-        if record.metrics:
-            self._evaluated.add(totals.row(record), record.metrics)
-        elif not totals.metrics:
-            claims = _medians(totals.claimed) if record.claimed else {}
-            self._claimed.add(totals.row(record) | claims, claims)
+        self._add_sites(record.sites)  # they describe the model before the round
+        row = self._run.totals.row(record)
+        self._evaluated.add(row, record.metrics)
+        self._axes = {name: row[name] for name in _AXES}
         if record.replies:
             self._replies.append(record.replies)
 
-
-def _medians(claims: Sequence[Mapping[str, Any]]) -> dict[str, float]:
-    """The median of each reported metric, which a few Byzantine devices cannot control."""
-    return {
-        f"median_claimed_{name}": median(values)
-        for name in ("loss", "accuracy")
-        if (values := [claim[name] for claim in claims if claim.get(name) is not None])
-    }
+    def _add_sites(self, combined: Mapping[str, float]) -> None:
+        if metrics := site_metrics(combined):
+            self._sites.add(self._axes | metrics, metrics)
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:

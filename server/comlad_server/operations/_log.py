@@ -8,7 +8,14 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
 from comlad.config import EXPIRY_WARNING_S
-from comlad.runs import RoundRecord, RunStatus, device_table, printable
+from comlad.runs import (
+    RoundRecord,
+    RunStatus,
+    describe_metrics,
+    device_table,
+    printable,
+    site_metrics,
+)
 from comlad_server._events import DOWNLOADING, Event, format_event, format_ids
 
 logger = logging.getLogger("comlad_server")
@@ -36,6 +43,7 @@ _INFO = {
     "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
     "finished": "finished; results in {directory}",
     "long_round": "round {round}: still waiting for {devices} after {seconds:.0f} s",
+    "delivering": "sending the final model to {devices}",
     "told": "told {devices} that the run is over",
 }
 _WARNINGS = {
@@ -133,10 +141,8 @@ class EventLog:
                 "seconds": record.seconds,
                 "phases": record.phases,
             }
-            if record.metrics:
-                loss = record.metrics["loss"]
-                text = "round %d: loss %.6g"
-                logger.info(text, number, math.nan if loss is None else loss, extra=fields)
+            if texts := describe_metrics({**record.metrics, **site_metrics(record.sites)}, 6):
+                logger.info("round %d: %s", number, ", ".join(texts), extra=fields)
             else:
                 logger.info("round %d closed", number, extra=fields)
         if record.skipped is not None:
@@ -197,13 +203,14 @@ class EventLog:
 def log_table(status: RunStatus) -> None:
     """Log the device table, regardless of --log-level."""
     parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
-    if status.loss is not None:
-        parts.append(f"loss {status.loss:.4g}")
+    parts += describe_metrics(status.metrics)
     if status.rounds_per_second is not None:
         parts.append(f"{status.rounds_per_second:.1f} rounds/s")
     parts.append(f"{status.connected} of {len(status.devices)} connected")
     table = "\n".join(
-        device_table(status, ["state", "replies", "staleness", "mean_staleness", "layers"])
+        device_table(
+            status, ["state", "replies", "staleness", "mean_staleness", "layers", "reported"]
+        )
     )
     table_logger = logger.getChild("table")
     table_logger.setLevel(logging.INFO)

@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from comlad.config import check_address, split_address
-from comlad.runs import RunStatus
+from comlad.runs import SITE_PREFIX, RunStatus
 from comlad_server._transport import cannot_listen
 from comlad_server.operations._tracker import StatusTracker
 
@@ -19,11 +19,6 @@ _WAITING_CONNECTIONS = 128
 
 _Family = type[CounterMetricFamily] | type[GaugeMetricFamily]
 _Values = Mapping[str, float]
-_CLAIMS = {
-    "samples": "Number of training samples, as reported by the device.",
-    "loss": "Latest loss on the device's held-out data, as reported by the device.",
-    "accuracy": "Latest accuracy on the device's held-out data, as reported by the device.",
-}
 _ASYNCHRONOUS: Mapping[str, tuple[_Family, str, str]] = {
     "counted_rounds": (CounterMetricFamily, "comlad_counted", "Steps that used a device's update."),
     "staleness": (GaugeMetricFamily, "comlad_staleness_rounds", "Age of a device's cached update."),
@@ -114,10 +109,26 @@ def _metrics(status: RunStatus) -> Iterator[Metric]:
         known = {str(each.device): getattr(each, field) for each in status.devices}
         if values := {device: value for device, value in known.items() if value is not None}:
             yield _labelled(kind, name, text, "device", values)
-    for claim, text in _CLAIMS.items():
-        claims = {str(each.device): each.claimed.get(claim) for each in status.devices}
-        if values := {device: value for device, value in claims.items() if value is not None}:
-            yield _labelled(GaugeMetricFamily, f"comlad_claimed_{claim}", text, "device", values)
+    yield from _reported(status)
+
+
+def _reported(status: RunStatus) -> Iterator[Metric]:
+    """The named metrics of the run, and the values that devices report."""
+    claims = {str(each.device): each.claimed for each in status.devices}
+    if samples := {i: claim["samples"] for i, claim in claims.items() if "samples" in claim}:
+        text = "Number of training samples, as reported by the device."
+        yield _labelled(GaugeMetricFamily, "comlad_claimed_samples", text, "device", samples)
+    if metrics := {name: value for name, value in status.metrics.items() if value is not None}:
+        text = "Latest value of each metric of the server, and of each combined site metric."
+        yield _labelled(GaugeMetricFamily, "comlad_metric", text, "name", metrics)
+    text = "Latest value of a metric, as reported by the device."
+    family = GaugeMetricFamily("comlad_claimed_metric", text, labels=["device", "name"])
+    for device, claim in claims.items():
+        for name, value in claim.get("metrics", {}).items():
+            if SITE_PREFIX + name in metrics:  # otherwise one device could add series forever
+                family.add_metric([device, name], value)
+    if family.samples:
+        yield family
 
 
 def _labelled(kind: _Family, name: str, text: str, label: str, values: _Values) -> Metric:

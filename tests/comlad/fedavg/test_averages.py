@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.fedavg._metrics import Metrics, common_metrics, trimmed_averages
+from comlad.aggregation import Metrics, common_metrics, trimmed_averages
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,11 @@ def test_keeps_metrics_and_claims_until_there_are_newer_ones() -> None:
     totals = totals_of(*FAULTY)
 
     assert (totals.rounds, totals.evaluated, totals.metrics) == (3, 2, {"loss": None})
-    assert [claims.get("loss") for claims in totals.claimed] == [None, None, 0.25]
+    assert [claims.get("metrics", {}).get("loss") for claims in totals.claimed] == [
+        None,
+        None,
+        0.25,
+    ]
 
 
 def test_a_row_has_the_replies_of_its_round_and_the_bytes_since_the_start() -> None:

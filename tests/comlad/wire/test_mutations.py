@@ -107,7 +107,7 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
     "ready": (encode_ready([7, 300]), lambda data: parse_ready(data, 2, needs_samples=True)),
     "report": (
         encode_report(5, [{"loss": 0.1, "accuracy": 1.0}, {"loss": 2.0}]),
-        lambda data: parse_report(data, (4, 1), 5),
+        lambda data: parse_report(data, (4, 1)),
     ),
     "welcome": (encode_welcome(PREPARED, [4, 1], DATASET.digest()), welcome),
     "dataset": (b"".join(DATASET.pieces), dataset),

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.errors import ErrorCode, MessageError
-from comlad.runs import ClaimedMetrics
+from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join, encode_report, is_report, parse_report
 
@@ -15,41 +15,34 @@ def message(round: int = 20, *parts: dict[str, Any]) -> bytes:
     return pb.TrainRequest(report=report).SerializeToString()
 
 
-def test_arrives_as_it_was_sent() -> None:
-    metrics = [{"loss": 0.25, "accuracy": 0.5}, {"loss": math.inf, "accuracy": 0.0}, {"loss": 3.0}]
+def test_arrives_without_its_non_finite_numbers() -> None:
+    metrics = [{"loss": 0.25, "Dice (foie) é": 0.5}, {"loss": math.inf}, {"a": 3, "b": math.nan}]
 
     data = encode_report(20, metrics)
 
     assert is_report(data)
-    assert parse_report(data, (4, 0, 7), 10) == [
-        ClaimedMetrics(4, 20, 0.25, 0.5),
-        ClaimedMetrics(0, 20, None, 0.0),
-        ClaimedMetrics(7, 20, 3.0, None),
-    ]
+    expected = {4: SiteReport(20, metrics[0]), 7: SiteReport(20, {"a": 3.0})}
+    assert parse_report(data, (4, 0, 7)) == (20, expected)
 
 
-GOOD = {"slot": 1, "loss": 0.5, "accuracy": 0.5}
+GOOD = {"slot": 1, "names": ["loss"], "values": [0.5]}
+MANY = {"names": [str(i) for i in range(33)], "values": [0.0] * 33}
 
 
 @pytest.mark.parametrize(
     ("data", "code", "key"),
     [
-        (message(15, GOOD), "invalid-value", "round"),
-        (message(), "invalid-value", "parts"),
-        (
-            message(20, {"slot": 2}),
-            "invalid-value",
-            "parts",
-        ),
-        (
-            message(20, GOOD, GOOD),
-            "invalid-value",
-            "parts",
-        ),
-        (message(20, GOOD | {"loss": math.nan}), "not-finite", "loss"),
-        (message(20, GOOD | {"loss": -math.inf}), "not-finite", "loss"),
-        (message(20, GOOD | {"accuracy": 93.0}), "invalid-value", "accuracy"),
-        (message(20, GOOD | {"accuracy": math.nan}), "invalid-value", "accuracy"),
+        (message(20, GOOD | {"slot": 2}), "invalid-value", "parts"),
+        (message(20, GOOD, GOOD), "invalid-value", "parts"),
+        (message(20, {"slot": 1}), "invalid-value", "names"),
+        (message(20, GOOD | {"values": [1.0, 2.0]}), "invalid-value", "names"),
+        (message(20, GOOD | {"names": ["a", "a"], "values": [1, 2]}), "invalid-value", "names"),
+        (message(20, GOOD | {"names": [""]}), "invalid-value", "names"),
+        (message(20, GOOD | {"names": ["\x1b[2J"]}), "invalid-value", "names"),
+        (message(20, GOOD | {"names": ["é" * 33]}), "invalid-value", "names"),
+        (message(20, GOOD | MANY), "invalid-value", "names"),
+        (message(20, GOOD | {"values": [math.nan]}), "not-finite", "values"),
+        (message(20, GOOD | {"values": [-math.inf]}), "not-finite", "values"),
         (message(20, *[GOOD] * 1000), "wrong-size", ""),
         (message(20, GOOD) + encode_join([1]), "invalid-value", "event"),
         (message(20, GOOD)[:-1], "invalid-value", ""),
@@ -59,10 +52,10 @@ def test_rejects_an_invalid_report(data: bytes, code: ErrorCode, key: str) -> No
     assert is_report(data)
 
     with raises(code, key, MessageError):
-        parse_report(data, (4, 0), 10)
+        parse_report(data, (4, 0))
 
 
-def test_of_many_devices_is_not_too_large() -> None:
-    metrics = [{"loss": 0.1, "accuracy": 0.1}] * 5000
+def test_accepts_the_largest_report_that_can_be_encoded() -> None:
+    metrics = [{f"{i:064}": 0.1 for i in range(32)}] * 200
 
-    assert len(parse_report(encode_report(2**32 - 1, metrics), range(5000), 1)) == 5000
+    assert len(parse_report(encode_report(2**32 - 1, metrics), range(200))[1]) == 200

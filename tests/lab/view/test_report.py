@@ -65,14 +65,16 @@ def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) 
 
 
 def test_shows_what_devices_claim(run: Path, report: Report) -> None:
-    lies = [{"device": 9, "round": 4, "loss": 1e300}, {"device": 0, "round": 4, "loss": None}]
-    change(run, 5, claimed={"samples": {"9": 10**12, "0": 50}, "metrics": lies})
+    lies = {"9": {"round": 4, "metrics": {"[red]x\x1b": 1e300}}}
+    change(run, 5, claimed={"samples": {"9": 10**12, "0": 50}, "reports": lies})
 
     printed = report(run)
 
-    assert printed["by_device"][0]["claimed"] == {"samples": 50, "round": 4, "loss": None}
+    assert printed["by_device"][9]["claimed"] == {"samples": 10**12, **lies["9"]}
     _, table = (run / "report.txt").read_text().split("claimed by the devices, not verified:")
-    assert "9  1,000,000,000,000        4   1e+300" in table
+    assert "9  1,000,000,000,000        4" in table
+    assert "[red]x�" in table
+    assert "9   1e+300" in table
 
 
 def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> None:

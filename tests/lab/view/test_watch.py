@@ -25,9 +25,9 @@ def test_describes_a_run_in_one_line() -> None:
     )
 
     assert status_line(status) == (
-        "small: training, round 1 of 100; loss 1; accuracy 0.5000; checkpoint at round 1; "
+        "small: training, round 1 of 100; loss 1; accuracy 0.5; checkpoint at round 1; "
         "up 360 B, down 3.60 kB (message); 2 of 3 devices connected; "
-        "devices claim accuracy 0.75 to 0.75; late: 0; most faults: device 1, too many bytes"
+        "late: 0; most faults: device 1, too many bytes"
     )
 
 

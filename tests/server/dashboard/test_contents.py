@@ -31,17 +31,15 @@ def test_shows_the_numbers_of_the_rounds(run: RunFiles) -> None:
     assert curve["seconds"] == pytest.approx([0.1, 0.2, 0.3])
 
 
-def test_shows_the_medians_of_claims_if_the_server_has_no_samples(run: RunFiles) -> None:
-    claims = [{"device": i, "round": 1, "loss": i + 1.0, "accuracy": 0.5} for i in range(3)]
-    later = {"device": 0, "round": 2, "loss": 9.0}
-    for metrics in ([], claims, [], [later]):
-        run.add({"claimed": {"metrics": metrics}}, evaluated=False)
+def test_shows_site_metrics_at_the_round_of_their_model(run: RunFiles) -> None:
+    for sites in ({}, {"dice": 0.5}, {}, {"dice": 0.75}):
+        run.add({"sites": sites}, evaluated=False)
 
-    curve = RunContents(run.directory).view()["curve"]
+    curve = RunContents(run.directory).view()["site_curve"]
 
-    assert curve["rounds"] == [2, 4]
-    assert curve["median_claimed_loss"] == [2.0, 3.0]
-    assert curve["median_claimed_accuracy"] == [0.5, 0.5]
+    assert curve["rounds"] == [1, 3]
+    assert curve["up_message_bytes"] == [360, 1080]
+    assert curve["site_dice"] == [0.5, 0.75]
 
 
 @pytest.mark.parametrize("kept", [0, 1])

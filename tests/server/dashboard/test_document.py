@@ -163,6 +163,23 @@ def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> Non
     assert before == ["2.000e250", "3"]  # not the loss twice
 
 
+def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
+    run: RunFiles, browser: Browser
+) -> None:
+    name = "</script><img src=x>"
+    reports = {
+        "1": {"round": 3, "metrics": {name: 7.0}},
+        "2": {"round": 3, "metrics": {"constructor": 1}},
+    }
+    run.add({"loss": 0.5, "metrics": {"held_out_loss": 0.75}, "claimed": {"reports": reports}})
+
+    browser.open(write_page(run.directory).as_uri())
+
+    assert browser.texts("output")[0].split() == ["training", "0.5", "held-out", "(dashed)", "0.75"]
+    assert f"Claimed {name}" in browser.texts("th")
+    assert "\t7\t–\t" in browser.texts("tbody tr")[1]
+
+
 def test_an_axis_has_numbers_also_if_the_loss_diverges(run: RunFiles, browser: Browser) -> None:
     run.add({"loss": 2e250})
 

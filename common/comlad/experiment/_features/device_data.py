@@ -1,6 +1,10 @@
 """Set up [problem] data = "devices": the server has no training data, and at most a test set."""
 
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Self, cast
+
+import numpy as np
 
 from comlad.config import error_context
 from comlad.datasets import (
@@ -13,11 +17,13 @@ from comlad.datasets import (
     with_test_scales,
 )
 from comlad.errors import ConfigError
+from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.base import Feature
 from comlad.experiment._loaded import Loaded
 from comlad.experiment._start import start_tables, with_scales_of
-from comlad.problems import Data, Objective, Problem
+from comlad.method import Method
+from comlad.problems import Arrays, Data, Objective, Problem
 
 
 class DeviceData(Feature):
@@ -41,6 +47,37 @@ class DeviceData(Feature):
                 "--data 'hospital-{device}.csv' reads one file per device id"
             )
             raise ConfigError(message, key="--data", code="missing")
+
+    def adapt(self, run: Loaded, method: Method) -> Method:
+        if not run.reporting:
+            return method
+        every = run.experiment.evaluation.every or 1
+        evaluator = HeldOutEvaluator(run.experiment.problem, run.reporting, every)
+        return replace(method, local=replace(method.local, evaluator=evaluator))
+
+
+class HeldOutEvaluator:
+    """Implements `SiteEvaluator` with the samples that devices hold out, by device id."""
+
+    def __init__(self, problem: Problem, held_out: Mapping[int, Arrays], every: int) -> None:
+        assert is_on_devices(problem)
+        encoding, self._every = described_encoding(problem), every
+        data = {i: evaluation_data(problem, encoding, each, 1) for i, each in held_out.items()}
+        self._objectives = {i: cast("Problem", problem).objective(data[i]) for i in data}
+
+    def round_metrics(
+        self, device: int, round: int, model: Vector, buffers: Vector
+    ) -> Mapping[str, float]:
+        return {} if round % self._every else self.final_metrics(device, model, buffers)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        if (objective := self._objectives.get(device)) is None:
+            return {}
+        objective = objective.with_buffers(buffers)
+        metrics = dict(objective.evaluate(model.astype(objective.dtype, copy=False)))
+        metrics["loss"] = metrics.pop("held_out_loss", metrics["loss"])  # without a regularizer
+        return metrics
 
 
 def can_evaluate(problem: Problem) -> bool:

@@ -69,9 +69,13 @@ class Figure {
     this.metric = names.find((name) => name === this.preferred)
       ?? names.find((name) => name.endsWith(this.preferred)) ?? names[this.otherwise];
     this.tables = ids.map((id) => {
-      const { curve } = views.get(id);
+      const view = views.get(id);
+      const curve = this.metric in view.site_curve ? view.site_curve : view.curve;
       return [(curve[axis] ?? []).map((x) => x / AXES[axis].unit), curve[this.metric] ?? []];
     });
+    const heldOut = ids.length === 1 && this.metric === 'loss' && views.get(ids[0]).curve.held_out_loss;
+    if (heldOut) this.tables.push([this.tables[0][0], heldOut]);
+    this.labels = heldOut ? ['training', 'held-out (dashed)'] : ids.map((_, i) => letter(i));
     this.root.hidden = !this.tables.some(([xs]) => xs.length);
     if (this.root.hidden) return;
     if ([...this.choice.options].map((option) => option.value).join() !== names.join()) {
@@ -81,7 +85,7 @@ class Figure {
 
     const smallest = Math.min(...this.tables.flatMap(([, ys]) => ys).filter(hasValue));
     const isLogarithmic = find('logarithmic').checked && !isShare(this.metric) && smallest > 0;
-    const look = JSON.stringify([ids, this.metric, axis, isLogarithmic, darkness.matches]);
+    const look = JSON.stringify([ids, this.labels, this.metric, axis, isLogarithmic, darkness.matches]);
     const data = uPlot.join(this.tables);
     if (look === this.look) {
       this.plot.setData(data);
@@ -121,7 +125,7 @@ class Figure {
           values: (_, ticks) => tickTexts(ticks, this.metric),
         },
       ],
-      series: [{}, ...Array.from({ length: runs }, (_, i) => ({
+      series: [{}, ...this.tables.map((_, i) => ({
         stroke: colour(i),
         dash: DASHES[i % 6].map((length) => length * devicePixelRatio),
         width: i ? 1.5 : 2.5,
@@ -168,7 +172,7 @@ class Figure {
       return this.plot.data[i + 1].slice(0, index + 1).findLast((y) => y !== undefined);
     });
     const texts = values.map((value, i) =>
-      `${values.length > 1 ? `${letter(i)} ` : ''}${metricText(this.metric, value)}`);
+      `${values.length > 1 ? `${this.labels[i]} ` : ''}${metricText(this.metric, value)}`);
     if (isPointed) texts.push(`at ${number(this.plot.data[0][index])}`);
     write(this.reading, texts.join('   '));
   }
@@ -179,8 +183,10 @@ find('figures').append(...figures.map((figure) => figure.root));
 
 /** Draw the curves of these runs, starting with the selected one. */
 function renderCurves(ids) {
-  const names = Object.keys(views.get(ids[0]).curve).filter((name) =>
-    !NO_METRICS.includes(name) && !name.endsWith('_bytes'));
+  const { curve, site_curve: sites } = views.get(ids[0]);
+  const names = Object.keys({ ...curve, ...sites }).filter((name) =>
+    name.startsWith('site_') || (!NO_METRICS.includes(name) && !name.endsWith('_bytes')));
+  names.sort((one, other) => (one === 'update_norm') - (other === 'update_norm'));
   const axis = document.querySelector('[name=axis]:checked').value;
   figures[0].render(ids, names, axis);
   figures[1].render(names.length > 2 ? ids : [], names, axis); // besides the size of updates

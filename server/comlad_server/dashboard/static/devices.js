@@ -28,6 +28,29 @@ function faults({ missing, rejected, stray, reason, caught }) {
   ].filter(Boolean).join('; ');
 }
 
+// Columns for the devices' own metrics; `nameSiteColumns` assigns a metric to each.
+const SITE_COLUMNS = Array.from({ length: 4 }, () => ({
+  hint: 'The latest value that the device reported; the server cannot verify it',
+  value({ claimed: { metrics = {} } }) {
+    return Object.hasOwn(metrics, this.metric) ? metrics[this.metric] : undefined;
+  },
+  text(value) { return metricText(this.metric, value); },
+  isNumber: true,
+}));
+
+/** Show the metrics that most devices report, so that attackers cannot displace them. */
+function nameSiteColumns(devices) {
+  const counts = new Map();
+  for (const name of devices.flatMap(({ claimed }) => Object.keys(claimed.metrics ?? {}))) {
+    counts.set(name, (counts.get(name) ?? 0) + 1);
+  }
+  const names = [...counts.keys()].sort((one, other) => counts.get(other) - counts.get(one));
+  SITE_COLUMNS.forEach((column, i) => {
+    column.metric = names[i] ?? '';
+    write(column.heading.firstChild, `Claimed ${column.metric.slice(0, 24).replaceAll('_', ' ')}`);
+  });
+}
+
 /**
  * A column sorts by `value`, and displays `text` of that value. It is hidden if no device has a
  * value.
@@ -59,12 +82,7 @@ const COLUMNS = [
     text: (value) => (hasValue(value) ? value.toFixed(1) : '–'),
     isNumber: true,
   },
-  {
-    name: 'Claimed accuracy',
-    value: (device) => device.claimed.accuracy,
-    text: (value) => metricText('accuracy', value),
-    isNumber: true,
-  },
+  ...SITE_COLUMNS,
   { name: 'Sent', value: (device) => device.bytes.up.message, text: bytes, isNumber: true },
   { name: 'Received', value: (device) => device.bytes.down.message, text: bytes, isNumber: true },
 ];
@@ -102,6 +120,7 @@ function renderDevices({ experiment, status, byzantine }) {
     device.severity = severity + 1 - 1 / (1 + device.rejected + device.missing + device.stray);
     device.condition = text;
   }
+  nameSiteColumns(devices);
   const columns = COLUMNS.filter((column) =>
     devices.some((device) => hasValue(column.value(device))));
   if (!order.column) {

@@ -32,7 +32,7 @@ function describe(experiment) {
 const roundsPerSecond = (status) =>
   (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
 
-function renderRun({ experiment, status }) {
+function renderRun({ experiment, status, selection }) {
   const { state, rounds, closed_rounds: closed } = status;
   const progress = isOver(state) ? STATES[state] : percent(closed / rounds, 0);
   document.title = `${progress} ${experiment.name}`;
@@ -46,6 +46,8 @@ function renderRun({ experiment, status }) {
   write(find('closed'), `round ${count(closed)} of ${count(rounds)}${rest}`);
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
+  write(find('selection'), describeSelection(selection));
+  find('selection').hidden = !selection.best;
   const unlike = describeUnlike(status.devices);
   write(find('unlike'), unlike);
   find('unlike').hidden = !unlike;
@@ -58,6 +60,13 @@ function renderRun({ experiment, status }) {
   const tables = Object.entries(experiment).map(([name, table]) => toml(name, table));
   tables.sort((one, other) => one.startsWith('\n') - other.startsWith('\n')); // single keys first
   write(find('experiment'), tables.join('\n'));
+}
+
+/** The best model of a run that has ended, and whether the run stopped early. */
+function describeSelection({ best, stopped_early: isEarly }) {
+  if (!best) return '';
+  const value = `${best.metric.replaceAll('_', ' ')} ${metricText(best.metric, best.value)}`;
+  return `${isEarly ? 'Stopped early. ' : ''}Best model: ${value} after ${plural(best.rounds, 'round')}.`;
 }
 
 /** One sentence for each of the first five builds whose rounding differs from the server's. */

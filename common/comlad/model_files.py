@@ -1,0 +1,66 @@
+"""Write a trained model, in the same formats on the server and on a device."""
+
+import json
+import logging
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import tomli_w
+
+from comlad.estimators import Vector
+from comlad.problems import PROBLEMS, Objective, Problem
+
+__all__ = ["EXPORTED", "write_model_directory", "write_network"]
+
+logger = logging.getLogger(__name__)
+
+# The directory that `from_pretrained` loads.
+EXPORTED = "fine-tuned"
+
+
+def write_model_directory(
+    directory: Path,
+    problem: Problem,
+    objective: Objective,
+    model: Vector,
+    buffers: Vector,
+    *,
+    description: Mapping[str, Any] | None,
+) -> None:
+    """Write a model so that `load_model` and `start_from` accept its directory.
+
+    `description` is the contents of model.json, if the model predicts labels.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    tables = tomli_w.dumps({"problem": PROBLEMS.write(problem)})
+    (file := directory / "experiment.toml").write_text(tables, "utf-8")
+    if description:
+        (directory / "model.json").write_text(json.dumps(description, indent=2) + "\n", "utf-8")
+    if len(buffers):
+        np.save(directory / "buffers.npy", buffers)
+    write_network(directory / EXPORTED, objective.with_buffers(buffers), model, mode_of=file)
+    with (draft := directory / "model.draft").open("wb") as stream:
+        np.save(stream, model)
+    draft.replace(directory / "model.npy")  # last: its presence marks the directory as complete
+
+
+def write_network(export: Path, objective: Objective, model: Vector, mode_of: Path) -> None:
+    """Export a neural network in its library's format, if it has one.
+
+    Any other network is written to model.safetensors, next to the directory `export`. Files get
+    the permissions of the file `mode_of`.
+    """
+    if objective.export(model, export):
+        for weights in export.glob("*.safetensors"):  # these are created with mode 600
+            shutil.copymode(mode_of, weights)
+    elif arrays := objective.named_arrays(model):
+        path = export.with_name("model.safetensors")
+        try:
+            from safetensors.numpy import save
+        except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
+            logger.warning("skipped %s; run pip install safetensors to get this file", path)
+        else:
+            path.write_bytes(save(dict(arrays)))

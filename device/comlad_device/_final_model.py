@@ -1,0 +1,90 @@
+"""Receive the final model of a run, save it, and evaluate it."""
+
+import asyncio
+import logging
+import os
+from pathlib import Path
+
+import grpc.aio
+from threadpoolctl import threadpool_limits
+
+from comlad.errors import ConfigError
+from comlad.method import LocalUpdate
+from comlad.model_files import EXPORTED, write_model_directory
+from comlad.problems import Arrays
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import DatasetDigest, Welcome, decode_final_model, encode_report
+from comlad_device._datasets import Datasets
+
+logger = logging.getLogger(__name__)
+
+_SAVED_FILES = (
+    "model.npy",
+    "buffers.npy",
+    "model.json",
+    "model.safetensors",
+    "experiment.toml",
+    EXPORTED,
+)
+
+
+class FinalModel:
+    """A device process's request for the final model; `directory` is the value of --save.
+
+    Attributes:
+        rounds: The number of rounds of the run; None until the model has been received.
+
+    Raises:
+        ConfigError: The directory is not writable, or already contains a model.
+    """
+
+    def __init__(self, directory: Path | None = None) -> None:
+        self.directory = directory
+        self.rounds: int | None = None
+        self._download = Datasets(what="final model")  # survives a reconnection
+        self._report = b""
+        if directory is not None:
+            _check_directory(directory)
+
+    async def receive(
+        self,
+        channel: grpc.aio.Channel,
+        token: bytes,
+        offer: pb.FinalModel,
+        welcome: Welcome,
+        local: LocalUpdate,
+    ) -> bytes:
+        """Download, save and evaluate the model once, and return the Report that confirms it."""
+        if self.rounds != offer.rounds:
+            digest = DatasetDigest(offer.size, offer.sha256)
+            arrays = await self._download.get(channel, token, digest)
+            self._report = await asyncio.to_thread(self._use, offer.rounds, arrays, welcome, local)
+            self.rounds = offer.rounds
+        return self._report
+
+    def _use(self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate) -> bytes:
+        threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
+        model, buffers, description = decode_final_model(arrays, local.objective)
+        if (directory := self.directory) is not None:
+            write_model_directory(
+                directory, welcome.problem, local.objective, model, buffers, description=description
+            )
+            logger.info("saved the final model in %s", directory)
+        if (evaluator := local.evaluator) is None:
+            return encode_report(rounds, [])
+        return encode_report(
+            rounds, [evaluator.final_metrics(i, model, buffers) for i in welcome.devices]
+        )
+
+
+def _check_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        if not os.access(directory, os.W_OK):
+            raise PermissionError("permission denied")
+    except OSError as error:
+        message = f"cannot write to the --save directory {directory} ({error})"
+        raise ConfigError(message, key="--save", code="unwritable") from error
+    if found := [name for name in _SAVED_FILES if (directory / name).exists()]:
+        message = f"{directory} already contains {', '.join(found)}; choose a different --save"
+        raise ConfigError(message, key="--save", code="exists")

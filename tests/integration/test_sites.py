@@ -1,0 +1,207 @@
+"""Site metrics, the best model, early stopping and the final model, in both engines."""
+
+import json
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import grpc.aio
+import numpy as np
+import pytest
+from cluster import PATIENCE_S, wait_until, write_experiment_file
+from expected_errors import raises
+from loopback import loopback_server, run_on_loopback
+
+import comlad
+from comlad.experiment import HeldOutEvaluator, Prepared, prepare, read_experiment
+from comlad.prediction import load_model
+from comlad_device import _datasets, _rpc
+from comlad_device._client import Client
+from comlad_device._final_model import FinalModel
+from comlad_lab.cli import main
+from comlad_lab.run import run_prepared, with_local_data
+
+pytestmark = pytest.mark.integration
+
+FEATURES = 20
+STOPPING = {
+    "sites": {"every": 2, "minimize": "site_loss", "patience": 2},
+    "server": {"every": 2, "minimize": "loss", "patience": 2},
+}
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> str:
+    """The pattern of the devices' files. The samples are so few and noisy that models overfit."""
+    rng = np.random.default_rng(0)
+    for name in (*range(5), "test"):
+        labels = np.arange(25) % 2
+        features = rng.normal(0.3 * labels[:, None], 1, (len(labels), FEATURES))
+        np.savez(tmp_path / f"own-{name}.npz", features=features, labels=labels)
+    return f"{tmp_path}/own-{{device}}.npz"
+
+
+def tables(data: str, **changes: Any) -> dict[str, Any]:
+    problem = {"kind": "softmax-regression", "data": "devices", "standardize": False}
+    return {
+        "name": "sites",
+        "rounds": 100,
+        "devices": {"count": 5, "byzantine": [1], "deadline_s": PATIENCE_S},
+        "problem": problem | {"test": data.format(device="test"), "classes": 2},
+        "attack": {"kind": "sign-flip"},
+        "aggregator": {"kind": "trimmed-mean"},
+        "step": {"learning_rate": 0.3},
+        **changes,
+    }
+
+
+def reporting(data: str, **changes: Any) -> Prepared:
+    return with_local_data(prepare(read_experiment(tables(data, **changes))), data, report=True)
+
+
+@pytest.mark.parametrize("evaluation", STOPPING.values(), ids=STOPPING)
+def test_both_engines_and_a_replay_stop_early_alike(
+    data: str, tmp_path: Path, evaluation: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    prepared, out = reporting(data, evaluation=evaluation), tmp_path / "networked"
+    file = write_experiment_file(tmp_path, tables(data, evaluation=evaluation))
+
+    networked = run_on_loopback(prepared, out, per_process=2)
+    local = run_prepared(prepared, tmp_path / "local", "inprocess", 2)
+    replay = "--replay", str(out / "rounds.jsonl"), "--out", str(tmp_path / "replay"), "--json"
+    main(["run", str(file), "--engine", "inprocess", "--data", data, *replay])
+    replayed = json.loads(capsys.readouterr().out)
+
+    assert networked["stopped_early"]
+    assert 0 < networked["best"]["rounds"] < networked["rounds"] < 100
+    assert networked["sites"]["rounds"] == networked["rounds"]
+    assert networked["final_model"]["received"] == [0, 2, 3, 4]
+    assert "unfinished" not in networked
+    for key in ("rounds", "best", "sites", "model_sha256", "loss"):
+        assert networked[key] == local[key] == replayed[key]
+    for way, layers in local["bytes"].items():
+        assert layers["message"] == networked["bytes"][way]["message"]
+    shorter = comlad.run(tables(data, rounds=local["best"]["rounds"]), data=data, report=True)
+    for directory in (out, tmp_path / "local"):
+        assert np.array_equal(load_model(directory / "best").parameters, shorter.model)
+
+
+@pytest.mark.parametrize("evaluation", STOPPING.values(), ids=STOPPING)
+def test_the_best_model_and_the_patience_survive_a_resume(
+    data: str, tmp_path: Path, evaluation: dict[str, Any]
+) -> None:
+    def run(rounds: int, **options: Any) -> comlad.FinishedRun:
+        experiment = tables(data, rounds=rounds, evaluation=evaluation)
+        return comlad.run(experiment, data=data, report=True, **options)
+
+    whole = run(100)
+    run(whole.summary["best"]["rounds"] + 2, out=tmp_path / "out")
+    resumed = run(100, out=tmp_path / "out", resume=True)
+
+    assert resumed.summary["rounds"] == whole.summary["rounds"]
+    assert resumed.summary["best"] == whole.summary["best"]
+    assert resumed.best_model is not None
+    assert whole.best_model is not None
+    assert np.array_equal(resumed.best_model, whole.best_model)
+
+
+def test_site_metrics_belong_to_the_round_of_their_model(data: str) -> None:
+    longer, shorter = (comlad.run(tables(data, rounds=t), data=data, report=True) for t in (5, 3))
+
+    losses = sorted(each["loss"] for each in shorter.site_metrics.values())
+    assert shorter.metrics["site_loss"] == pytest.approx(np.mean(losses[1:-1]))
+    assert longer.rounds.set_index("rounds")["site_loss"][3] == shorter.metrics["site_loss"]
+    assert longer.rounds["site_loss"].notna().all()
+
+
+def test_a_study_uses_site_metrics_if_the_server_has_none(data: str, tmp_path: Path) -> None:
+    experiment = tables(data, rounds=4)
+    del experiment["problem"]["test"], experiment["name"]
+    experiment["problem"]["shape"] = [FEATURES]
+    study = {"data": data, "report": True, "seeds": [0], "table": {"value": "site_accuracy"}}
+
+    runs = comlad.study({**study, "experiment": experiment}, out=tmp_path / "study").runs
+
+    alone = comlad.run(experiment | {"name": "alone", "seed": 0}, data=data, report=True)
+    assert runs["site_accuracy"].tolist() == [alone.metrics["site_accuracy"]]
+
+
+def saving(address: str, devices: tuple[int, ...], data: str, directory: Path) -> Client:
+    return Client(address, devices, data=data, final=FinalModel(directory))
+
+
+def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
+    data: str, tmp_path: Path
+) -> None:
+    devices = {"count": 3, "quorum": 2, "deadline_s": 0.2}
+    experiment = tables(data, rounds=3, devices=devices, downlink={"bits": 4})
+    del experiment["attack"]
+
+    with loopback_server(experiment, tmp_path, stay_s=PATIENCE_S) as server:
+        assert server.run(saving(server.address, (0, 1), data, tmp_path / "a")).result(PATIENCE_S)
+        wait_until(lambda: server.count("staying") > 0, "the end of the run")
+        assert server.run(saving(server.address, (2,), data, tmp_path / "b")).result(PATIENCE_S)
+        summary = server.finish()
+    with loopback_server(experiment, tmp_path, resume=True, stay_s=PATIENCE_S) as again:
+        assert again.run(saving(again.address, (0, 1, 2), data, tmp_path / "c")).result(PATIENCE_S)
+        again.finish()
+
+    assert summary["final_model"]["received"] == [0, 1]
+    assert summary["setup"]["down"]["tcp"] > summary["final_model"]["bytes"]
+    for name in ("a", "b", "c"):
+        for file in ("model.npy", "model.json"):
+            assert (tmp_path / name / file).read_bytes() == (server.out / file).read_bytes()
+        assert "seed" not in (tmp_path / name / "experiment.toml").read_text()
+        assert load_model(tmp_path / name).predict(data.format(device=0)).metrics
+    with raises("exists", "--save"):
+        FinalModel(tmp_path / "a")
+
+
+def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_end = Event()
+
+    def blocked(*_: object) -> Mapping[str, float]:
+        assert may_end.wait(PATIENCE_S)
+        return {"loss": 1.0}
+
+    monkeypatch.setattr(HeldOutEvaluator, "round_metrics", lambda *_: {})
+    monkeypatch.setattr(HeldOutEvaluator, "final_metrics", blocked)
+    devices = {"count": 5, "byzantine": [1], "final_wait_s": 0.05}
+    prepared = reporting(data, rounds=2, devices=devices)
+
+    with loopback_server(prepared, tmp_path, stay_s=PATIENCE_S) as server, server.devices([1]):
+        client = server.connect([0, 2, 3, 4])
+        wait_until(lambda: server.count("staying") > 0, "the summary")
+        may_end.set()
+        assert client.result(PATIENCE_S) == 2
+        summary = server.finish()
+
+    assert summary["final_model"]["missing"] == [0, 2, 3, 4]
+    assert "sites" not in summary
+
+
+def test_a_download_of_the_final_model_continues_on_a_new_connection(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offsets, fetch = list[int](), _rpc.fetch_dataset
+
+    async def breaking(*arguments: Any) -> AsyncIterator[bytes]:
+        offsets.append(arguments[3])
+        async for chunk in fetch(*arguments):
+            if len(offsets) == 1:
+                yield chunk[:100]
+                empty = grpc.aio.Metadata()
+                raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, empty, empty, "broken")
+            yield chunk
+
+    monkeypatch.setattr(_datasets, "fetch_dataset", breaking)
+
+    with loopback_server(reporting(data, rounds=2), tmp_path) as server, server.devices([1]):
+        server.connect([0, 2, 3, 4])
+        summary = server.finish()
+
+    assert offsets == [0, 100]
+    assert summary["sites"]["rounds"] == 2
