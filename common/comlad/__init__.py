@@ -4,6 +4,7 @@
     comparison = comlad.study("compare.toml")
     byzantine = comlad.attack(honest, "alie", f=4)
     update = comlad.aggregate([*honest, *byzantine], "krum", f=4)
+    with comlad.join(model) as run: ...  # make a training script a device
 
 The main packages are:
 
@@ -30,25 +31,28 @@ __all__ = [
     "aggregate",
     "attack",
     "errors",
+    "join",
     "results",
     "run",
+    "save_initial",
     "study",
 ]
 
 __version__ = "0.1.0"
 
-# Imported lazily, so that a device loads none of them. This is the only upward import of
-# comlad_lab.
+# Imported lazily, so that a device loads none of them. These are the only upward imports.
 _SOURCES = {
     "aggregate": "comlad.aggregation",
     "attack": "comlad.attacks",
     **dict.fromkeys(("FinishedRun", "FinishedStudy", "run", "study"), "comlad_lab.api"),
+    **dict.fromkeys(("join", "save_initial"), "comlad_device.script"),
 }
 
 if TYPE_CHECKING:
     from comlad import errors, results
     from comlad.aggregation import aggregate
     from comlad.attacks import attack
+    from comlad_device.script import join, save_initial
     from comlad_lab.api import FinishedRun, FinishedStudy, run, study
 else:
 

@@ -1,7 +1,6 @@
 """Write a trained model, in the same formats on the server and on a device."""
 
 import json
-import logging
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,13 +8,12 @@ from typing import Any
 
 import numpy as np
 import tomli_w
+from safetensors.numpy import save
 
 from comlad.estimators import Vector
 from comlad.problems import PROBLEMS, Objective, Problem
 
 __all__ = ["EXPORTED", "write_model_directory", "write_network"]
-
-logger = logging.getLogger(__name__)
 
 # The directory that `from_pretrained` loads.
 EXPORTED = "fine-tuned"
@@ -57,10 +55,4 @@ def write_network(export: Path, objective: Objective, model: Vector, mode_of: Pa
         for weights in export.glob("*.safetensors"):  # these are created with mode 600
             shutil.copymode(mode_of, weights)
     elif arrays := objective.named_arrays(model):
-        path = export.with_name("model.safetensors")
-        try:
-            from safetensors.numpy import save
-        except ModuleNotFoundError:  # part of comlad[torch], but not of PyTorch itself
-            logger.warning("skipped %s; run pip install safetensors to get this file", path)
-        else:
-            path.write_bytes(save(dict(arrays)))
+        export.with_name("model.safetensors").write_bytes(save(dict(arrays)))

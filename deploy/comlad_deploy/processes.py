@@ -18,14 +18,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import require, write_ids
-from comlad.engine import process_groups
+from comlad.engine import Devices, process_groups
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
-from comlad.network import Fleet
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.files import write_file
-from comlad_device import ATTACK_FAILED
+from comlad_deploy.scripts import ScriptFailures, script_environment
+from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
 from comlad_server.side_process import process_environment
@@ -36,6 +36,7 @@ _GRACE_S = 10.0  # between SIGTERM and SIGKILL
 # How long to wait for the devices after the server has exited, in case one failed near the end.
 _LAST_EXIT_S = 3.0
 _PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
+_STDERR = 2  # where scripts print, because standard output is reserved for the results
 _ADDRESS = "{address}"  # stands for the server's address in a command until the server listens
 
 Watch = Callable[[dict[str, Any]], None]
@@ -61,6 +62,7 @@ async def run_processes(
     server_options: Sequence[str] = ("--checkpoint-every", "0"),
     state: Path | None = None,
     keys: Path | None = None,
+    strict: bool = False,
 ) -> dict[str, Any]:
     """Run an experiment, and return the contents of summary.json.
 
@@ -73,6 +75,7 @@ async def run_processes(
             experiment's [network] table, or loopback if it has none).
         state: The directory in which devices save their optimizer state (default: not saved).
         keys: The directory of `comlad keys`; enables mutual TLS.
+        strict: As for `ScriptFailures`.
     """
     experiment = prepared.experiment
     devices = _device_commands(prepared, per_process, directory, state, keys)
@@ -80,7 +83,7 @@ async def run_processes(
     with ExitStack() as stack:
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
-        cluster = _Cluster(network, directory, keys)
+        cluster = _Cluster(network, directory, keys, ScriptFailures(experiment, strict))
         try:
             # If the server refuses to start, `directory` must remain unchanged.
             with TemporaryDirectory(prefix="comlad-") as scratch:
@@ -116,6 +119,7 @@ class _DeviceCommand:
     ids: tuple[int, ...]
     arguments: list[str]
     program: str = ""
+    script: Devices | None = None  # the table with the command, if the process runs a script
 
     @property
     def name(self) -> str:
@@ -125,8 +129,11 @@ class _DeviceCommand:
 class _Cluster:
     """The processes of a run."""
 
-    def __init__(self, network: Emulator | None, directory: Path, keys: Path | None) -> None:
+    def __init__(
+        self, network: Emulator | None, directory: Path, keys: Path | None, failures: ScriptFailures
+    ) -> None:
         self._network, self._directory, self._keys = network, directory, keys
+        self._failures, self._has_scripts = failures, False
         self._server: _Process | None = None
         self._server_exit: asyncio.Task[str | None]
         self._port = ""
@@ -168,8 +175,13 @@ class _Cluster:
         if not device.program:
             variables["COMLAD_DEVICE"] = write_ids(device.ids)
             variables |= {} if self._keys is None else {"COMLAD_KEYS": str(self._keys)}
+        output, directory = asyncio.subprocess.DEVNULL, None
+        if device.script is not None:
+            command += ["--", *(device.script.command or ())]
+            variables |= script_environment(device.script, *device.ids)
+            output, directory, self._has_scripts = _STDERR, device.script.directory, True
         try:
-            process = await _start(command, asyncio.subprocess.DEVNULL, **variables)
+            process = await _start(command, output, directory, **variables)
         except OSError as error:
             if error.errno == errno.EMFILE:
                 reason = f"cannot start {device.name}: too many open files"
@@ -199,7 +211,8 @@ class _Cluster:
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
-            await asyncio.wait([failure], timeout=_LAST_EXIT_S)
+            # A script may need any time to save or evaluate the final model.
+            await asyncio.wait([failure], timeout=None if self._has_scripts else _LAST_EXIT_S)
             if failure.done() and (reason := failure.result()):
                 raise ProcessError(reason)
         finally:
@@ -253,6 +266,11 @@ class _Cluster:
         reason = await _failure(device.name, device.program, process)
         if reason is None and self._has_started:
             return None
+        is_running = self._has_started and not (self._directory / "summary.json").exists()
+        # A failed attack must end the run, which would otherwise appear to withstand it.
+        has_left = (status := process.returncode or 0) == SCRIPT_FAILED or status < 0
+        if reason and device.script and has_left and is_running:
+            return None if self._failures.tolerates(*device.ids, reason) else reason
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
         if excluded.issuperset(device.ids):
@@ -294,6 +312,9 @@ def _device_commands(
 ) -> list[_DeviceCommand]:
     experiment = prepared.experiment
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    is_valid, hint = per_process == 1 or not experiment.uses_scripts, "each script is one device"
+    require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
+    experiment.check_compatibility("processes")
     honest, byzantine = device_processes(experiment, per_process)
     options = [*_security(keys), *(f"--code={path}" for path in code_directories(experiment))]
     if experiment.local.optimizer is not None:
@@ -303,7 +324,7 @@ def _device_commands(
         options += ["--data", prepared.device_source]
     # All data is on this machine, so any privacy noise may be simulated.
     honest_options = [*options, "--simulate-privacy", *["--report"] * bool(prepared.reporting)]
-    commands = [_device("comlad-device", ids, honest_options, prepared.fleet) for ids in honest]
+    commands = [_device("comlad-device", ids, honest_options, prepared) for ids in honest]
     if isinstance(attack := experiment.attack, ExternalAttack):
         command = list(attack.command)
         is_found = shutil.which(command[0]) is not None
@@ -311,13 +332,13 @@ def _device_commands(
         if (fleet := prepared.fleet) and any(fleet.computers[i].seconds for (i,) in byzantine):
             logger.warning("[network] compute_s does not slow down the [attack] command")
         return commands + [_DeviceCommand(ids, command) for ids in byzantine]
-    attack_options = [*options, "--experiment", str(directory / "experiment.toml")]
-    attackers = [_device("comlad-byzantine", x, attack_options, prepared.fleet) for x in byzantine]
+    attack_options = [*options, "--experiment", str(directory.absolute() / "experiment.toml")]
+    attackers = [_device("comlad-byzantine", x, attack_options, prepared) for x in byzantine]
     return commands + attackers
 
 
 def _security(keys: Path | None) -> list[str]:
-    return ["--insecure"] if keys is None else [f"--keys={keys}"]
+    return ["--insecure"] if keys is None else [f"--keys={keys.absolute()}"]
 
 
 def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[str]:
@@ -332,9 +353,9 @@ def device_command(module: str, address: str, options: Sequence[str]) -> list[st
 
 
 def _device(
-    program: str, ids: tuple[int, ...], options: list[str], fleet: Fleet | None
+    program: str, ids: tuple[int, ...], options: list[str], prepared: Prepared
 ) -> _DeviceCommand:
-    if fleet is not None:
+    if (fleet := prepared.fleet) is not None:
         fleet.network.check_emulated()
         seconds, jitter = max(fleet.computers[i][:2] for i in ids)  # the slowest sets the pace
         if seconds:
@@ -342,7 +363,8 @@ def _device(
             options.append(f"--step-jitter={jitter}")
     module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
     command = device_command(module, _ADDRESS, ["--device", write_ids(ids), *options])
-    return _DeviceCommand(ids, command, program)
+    devices = prepared.experiment.devices
+    return _DeviceCommand(ids, command, program, devices if devices.command else None)
 
 
 def _program(module: str, *options: str) -> list[str]:
@@ -352,12 +374,15 @@ def _program(module: str, *options: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
 
 
-async def _start(command: Sequence[str], stdout: int, **variables: str) -> _Process:
+async def _start(
+    command: Sequence[str], stdout: int, directory: str | None = None, **variables: str
+) -> _Process:
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=stdout,
         stderr=asyncio.subprocess.PIPE,
+        cwd=directory,
         env=process_environment() | variables,
         start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
     )

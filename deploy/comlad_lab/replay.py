@@ -20,6 +20,7 @@ from comlad.runs import (
     reading,
 )
 from comlad.session import Simulation
+from comlad_lab.scripts import running_scripts
 
 _ATTACKER_MEMORY = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
@@ -58,7 +59,8 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
-    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
+    # The number of BLAS threads affects floating-point rounding.
+    with threadpool_limits(1), running_scripts(prepared):
         simulation = Simulation(prepared, participation=participation)
         failed = [t for t in range(totals.rounds) if simulation.run_round().outcome.decode_failed]
     recorded = undecoded_in(file, totals.rounds) if totals.decode_failed else []

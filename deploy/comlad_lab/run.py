@@ -29,6 +29,7 @@ from comlad_lab.inprocess import has_large_device_states, run_inprocess
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.progress import progress
 from comlad_lab.replay import describe_decoding, participation_in, undecoded_in, with_recorded_data
+from comlad_lab.scripts import running_scripts
 from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
 from comlad_lab.view.track import tracked
@@ -110,7 +111,7 @@ def run_file(
     if not as_json:
         _print_setup(prepared)
     with tracked(track, directory, hidden=as_json) as start_tracker:
-        is_slow = isinstance(experiment.problem, NeuralNetwork)
+        is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
         with progress(experiment.name, experiment.rounds, as_json, is_slow) as show:
 
             def watch(event: dict[str, Any]) -> None:
@@ -167,6 +168,7 @@ def run_prepared(
     dashboard: bool = False,
     overwrite: bool = False,
     keys: Path | None = None,
+    strict: bool = False,
 ) -> dict[str, Any]:
     """Run an experiment, write its results to `directory`, and return its summary.
 
@@ -175,6 +177,7 @@ def run_prepared(
         participation: The missing and rejected replies of a recorded run, for an in-process replay.
         dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
         keys: The directory of `comlad keys`; enables mutual TLS between the processes.
+        strict: End the run if the training script of any device fails.
     """
     resume, resume_from, every = astuple(checkpoint_options)
     if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
@@ -191,7 +194,7 @@ def run_prepared(
         # A server on emulated links cannot be reached, so this process serves its dashboard.
         is_emulated, pages = prepared.experiment.network is not None, ExitStack()
         options += [f"--page={_DASHBOARD_ADDRESS}"] if dashboard and not is_emulated else []
-        state = directory / DEVICE_STATES if every else None
+        state = directory.absolute() / DEVICE_STATES if every else None
 
         def observe(event: dict[str, Any]) -> None:
             if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
@@ -208,6 +211,7 @@ def run_prepared(
             server_options=options,
             state=state,
             keys=keys,
+            strict=strict,
         )
         with pages:
             summary = run_until_signal(work)
@@ -223,6 +227,7 @@ def run_prepared(
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
+        running_scripts(prepared, strict=strict),
         defer_interrupts() as check_signals,
         Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
     ):

@@ -58,10 +58,12 @@ from comlad_device._own_data import OwnData
 from comlad_device._pending_reply import Computed, PendingReply
 from comlad_device._protection import Protection, check_privacy, recorded_run
 from comlad_device._rpc import RoundClosedError, TrainStream, fetch_estimator_state
+from comlad_device._script_client import attach_script
 from comlad_device._slowdown import Slowdown
 from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
 from comlad_device._transfer_log import TransferLog
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
+from comlad_device.script import ScriptProcess
 
 logger = logging.getLogger(__name__)
 
@@ -108,6 +110,7 @@ class Client:
         datasets: Downloads the dataset; by default, it is not cached on disk.
         slowdown: Emulates slower hardware.
         congestion: The TCP congestion control algorithm, as in --congestion.
+        script: The training script that computes the device's updates, if there is one.
     """
 
     server: str
@@ -129,6 +132,7 @@ class Client:
     slowdown: Slowdown = field(default_factory=Slowdown)
     congestion: str = AUTO
     final: FinalModel | None = None
+    script: ScriptProcess | None = None
     # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
@@ -146,6 +150,10 @@ class Client:
     _has_loaded: bool = False  # true once this run's state files were tried
     _committed: CommittedStates | None = None  # only if audits need the devices' states
     _hooks: Sequence[DeviceHook] = ()
+
+    def use_script(self, script: ScriptProcess) -> None:
+        """Let a training script compute the updates, and give it the final model."""
+        self.script, self.final = script, self.final or FinalModel()
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
@@ -265,11 +273,9 @@ class Client:
         except RoundClosedError:  # an empty reply asks for the next round
             self._pending.start(assignment, Computed)
         else:
-            compute, evaluator = (
-                partial(self._compute, group, assignment, states),
-                group.method.local.evaluator,
-            )
-            self._pending.start(assignment, compute, may_block=evaluator is not None)
+            compute = partial(self._compute, group, assignment, states)
+            may_block = group.method.local.evaluator is not None
+            self._pending.start(assignment, compute, may_block=may_block)
         self._assignment = None
         await self._pending.send(stream)
 
@@ -308,13 +314,7 @@ class Client:
         # These may change when a run is resumed, but with [privacy] the rounds determine the noise.
         run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
-            self._last_welcome, self._history = run, StateHistory()
-            self._own_data = self._arithmetic = self._model = None
-            self._protect = Protection(self.ledger)
-            self._close_files()
-            commits = welcome.audited and needs_commitments(welcome.device_state)
-            self._committed = CommittedStates(welcome.estimator) if commits else None
-            self._hooks = [self._committed] if self._committed else []
+            self._begin(run)
         self.devices, self._token = welcome.devices, welcome.token
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.load()
@@ -324,6 +324,7 @@ class Client:
         arrays = self._own_data.arrays or await self.datasets.get(channel, welcome.token, digest)
         group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         group = self._protect(welcome, group, arrays)
+        await attach_script(self.script, welcome, group, self.attack)
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
@@ -351,6 +352,16 @@ class Client:
         dtype, buffers = group.method.local.objective.dtype, group.method.initial_buffers
         decoder = RoundDecoder(welcome, dtype, self._model, buffers)
         return _Joined(decoder, group, claims, welcome)
+
+    def _begin(self, run: Welcome) -> None:
+        """Discard everything that belongs to an earlier run."""
+        self._last_welcome, self._history = run, StateHistory()
+        self._own_data = self._arithmetic = self._model = None
+        self._protect = Protection(self.ledger)
+        self._close_files()
+        commits = run.audited and needs_commitments(run.device_state)
+        self._committed = CommittedStates(run.estimator) if commits else None
+        self._hooks = [self._committed] if self._committed else []
 
     def _load_history(self, welcome: Welcome) -> None:
         """Continue from the states that an earlier process has saved for this run."""
@@ -411,7 +422,8 @@ class Client:
         round, model, buffers = assignment.round, assignment.model, assignment.buffers
         own = {i: evaluator.round_metrics(i, round, model, buffers) for i in group.devices}
         metrics = [own.get(device, {}) for device in self.devices]
-        return Computed(payloads, encode_report(round, metrics) if any(metrics) else b"")
+        report = encode_report(round, metrics) if any(metrics) else b""
+        return Computed(payloads, report, declines=bool(local.declined(group.devices)))
 
     def _on_rejection(self, rejection: pb.Rejection) -> None:
         round, reason = rejection.round, rejection.reason

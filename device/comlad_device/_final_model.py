@@ -62,6 +62,12 @@ class FinalModel:
             self.rounds = offer.rounds
         return self._report
 
+    def check_saved(self) -> None:
+        """Raise ConfigError if the run has ended before the model could be saved."""
+        if self.directory is not None and self.rounds is None:
+            reason = "the run has ended, and the server no longer sends its final model"
+            raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
+
     def _use(self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate) -> bytes:
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         model, buffers, description = decode_final_model(arrays, local.objective)

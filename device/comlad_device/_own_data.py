@@ -18,7 +18,7 @@ from comlad.datasets import (
     open_columns,
     read_device_samples,
     scale_warnings,
-    weights_by_samples,
+    states_samples_at_join,
 )
 from comlad.errors import ConfigError
 from comlad.problems import Arrays
@@ -87,7 +87,7 @@ class OwnData:
     def claims(self, welcome: Welcome, arrays: Arrays) -> ReadyClaims:
         """The statistics of the training data `arrays` that the experiment or --report needs."""
         problem, devices, claims = welcome.problem, list(welcome.devices), ReadyClaims()
-        if self._reports or weights_by_samples(problem):
+        if self._reports or states_samples_at_join(problem):
             claims = claims._replace(samples=tuple(arrays["sizes"][devices].tolist()))
         if self._reports:
             sizes = (len(self.held_out[device]["labels"]) for device in devices)

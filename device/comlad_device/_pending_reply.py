@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 from comlad.compression import Payload
 from comlad.engine import Assignment
 from comlad.errors import MessageError
-from comlad.wire import WORKING, reply_messages
+from comlad.wire import DECLINED, WORKING, reply_messages
 from comlad_device._rpc import TrainStream
 from comlad_device._transfer_log import TransferLog
 
@@ -22,10 +22,14 @@ _Payloads = Sequence[Payload | None]
 
 
 class Computed(NamedTuple):
-    """The payload of each participating device, and the encoded Report that precedes them."""
+    """The payload of each participating device, and the encoded Report that precedes them.
+
+    A process that `declines` has no payloads, and tells the server not to wait for any.
+    """
 
     payloads: _Payloads = ()
     report: bytes = b""
+    declines: bool = False
 
 
 # A computation runs in a thread if the previous one of its kind took longer than this. The process
@@ -80,9 +84,11 @@ class PendingReply:
                 await stream.write([WORKING])
         if payloads.exception() is not None:
             self._reply = None  # so that `discard` does not raise it again
-        result, report = payloads.result()
+        result, report, declines = payloads.result()
         if report and not offset:  # otherwise the server already has it
             await stream.write([report])
+        if declines:
+            await stream.write([DECLINED])
         try:
             await stream.write(_logged(reply_messages(assignment, result, offset), result, offset))
         except ValueError as error:

@@ -17,11 +17,11 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.attacks import Attack
 from comlad.config import error_context
 from comlad.datasets import is_on_devices
 from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import Setup, check_compatibility
 from comlad.privacy import NO_REPORTS, SIMULATED, check_delta, noisy_gradients, with_noise
 from comlad.problems import Arrays, Objective
 from comlad.wire import Welcome
@@ -34,7 +34,12 @@ _BLOCK = 4096
 
 
 def check_privacy(
-    welcome: Welcome, attack: object, ledger: Ledger | None, *, simulates: bool, reports: bool
+    welcome: Welcome,
+    attack: Attack | None,
+    ledger: Ledger | None,
+    *,
+    simulates: bool,
+    reports: bool,
 ) -> None:
     """Raise ConfigError unless the run's privacy is sound and matches the device's options.
 
@@ -48,10 +53,7 @@ def check_privacy(
     if privacy is None:
         return
     with error_context("the server's experiment:"):
-        method = welcome.problem, welcome.coding, welcome.estimator, welcome.compressor
-        check_compatibility(
-            Setup(*method, welcome.batch, welcome.local, welcome.audited, privacy, attack)
-        )
+        welcome.check_compatibility(attack)
         privacy.check_problem(welcome.problem)
     if reports:
         raise ConfigError(NO_REPORTS, key="--report", code="conflict")

@@ -36,7 +36,8 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackOptions, Secrets
         with error_context("--attack"):
             table, shared = read_attack_options(table)
             attack = ATTACKS.read(load_references(table))
-        if getattr(attack, "uses_honest_vectors", False):
+        # With a script, the compatibility table explains why such an attack cannot work.
+        if getattr(attack, "uses_honest_vectors", False) and not options.command:
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
         return attack, shared, None

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from threadpoolctl import threadpool_limits
 from uvloop import new_event_loop
@@ -27,10 +27,12 @@ from comlad.process.congestion import CongestionControl, add_congestion_option
 from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
-from comlad_device import ATTACK_FAILED
+from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_device._certificate import warn_before_expiry
 from comlad_device._ledger import open_ledger
+from comlad_device._script_client import start_script, until_script_fails
 from comlad_device._slowdown import Slowdown
+from comlad_device.script import ScriptError, ScriptProcess
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
@@ -82,12 +84,16 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     """Create a parser with the options of both device programs."""
     parser = OptionParser(prog=program, description=description)
     add = parser.add_argument
-    add("--server", required=True, metavar="HOST:PORT", help="the server's address")
-    text = "device IDs, starting at 0 (default: all IDs in the certificate)"
+    text = "after --, a training script that calls comlad.join, such as: -- python train.py"
+    add("command", nargs="*", metavar="COMMAND", help=text)
+    add("--for-parent", action="store_true", help=argparse.SUPPRESS)  # for comlad.join
+    add("--server", metavar="HOST:PORT", help="the server's address (default: $COMLAD_SERVER)")
+    text = "device IDs, starting at 0 (default: $COMLAD_DEVICE, or all IDs in the certificate)"
     add("--device", metavar="I[,J-K]", help=text)
     text = "directory with this host's key and certificate, or the whole output of comlad keys"
-    add("--keys", type=Path, metavar="DIR", help=text)
-    add("--insecure", action="store_true", help="connect to a remote server without TLS")
+    add("--keys", type=Path, metavar="DIR", help=f"{text} (default: $COMLAD_KEYS)")
+    text = "connect to a remote server without TLS (default: if $COMLAD_INSECURE is 1)"
+    add("--insecure", action="store_true", help=text)
     add(
         "--data",
         metavar="DATA",
@@ -133,6 +139,9 @@ def honest_client(options: argparse.Namespace) -> "Client":
     from comlad_device._client import Client
     from comlad_device._datasets import Datasets
 
+    if options.server is None:
+        message = "the server's address is missing; pass --server HOST:PORT, or set COMLAD_SERVER"
+        raise ConfigError(message, key="--server", code="missing")
     check_address("--server", options.server)
     check_keepalive(options.keepalive, options.max_outage_s)
     CongestionControl(options.congestion)  # checks that it is available
@@ -140,7 +149,9 @@ def honest_client(options: argparse.Namespace) -> "Client":
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
     if options.keys is None and not devices:
-        raise ConfigError("--device is required without --keys", key="--device", code="missing")
+        raise ConfigError(
+            "--device or COMLAD_DEVICE is required without --keys", key="--device", code="missing"
+        )
     identity = PeerIdentity.of_devices(devices) if devices else None
     return Client(
         options.server,
@@ -182,51 +193,84 @@ def run_program(
 ) -> None:
     """Run a client until the run is over.
 
-    Exits with 2 for invalid options, with 3 if the attack fails, with 130 when interrupted, and
-    with 1 for any other failure, such as a server that is unreachable or refuses the devices.
+    Exits with 2 for invalid options, with 3 if the attack fails, with 4 if the training script
+    fails, with 130 when interrupted, and with 1 for any other failure, such as a server that is
+    unreachable or refuses the devices.
     """
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
-    from comlad_device.connection import NoServerError, ServerRefusedError
-
+    script = client = None
     try:
+        script = start_script(options)
+        _fill_in(options, script)
         client = make_client(options)
-    except ConfigError as error:
-        report_error(program, error, options.log_format)
-        sys.exit(2)
-    threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
-    return_freed_memory()
-    keep_freed_memory()
-    try:
+        if script is not None:
+            client.use_script(script)
+        threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
+        return_freed_memory()
+        keep_freed_memory()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             rounds = runner.run(_run_until_signal(client))
+        logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
+        if script is not None:
+            script.wait()
+        if client.final is not None:
+            client.final.check_saved()
     except KeyboardInterrupt:
         sys.exit(130)
     except Exception as error:
         logger.debug("failed", exc_info=True)
-        if isinstance(error, ServerRefusedError):
-            reason = f"cannot join the server at {client.server}: {error}"
-        elif isinstance(error, AttackError | ConfigError | NoServerError):
-            reason = str(error)
-        else:  # for example, a bug in a plug-in
-            reason = describe_exception(error)
-        report_error(program, reason, options.log_format)
-        sys.exit(ATTACK_FAILED if isinstance(error, AttackError) else 1)
-    if (final := client.final) is not None and final.directory and final.rounds is None:
-        reason = "the run has ended, and the server no longer sends its final model"
-        report_error(program, f"{reason}; ask its operator for the files", options.log_format)
-        sys.exit(1)
-    logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
+        reason = _describe(error, options.server)
+        if script is not None:
+            script.stop(reason)
+        if not options.for_parent:  # otherwise the script raises the error
+            report_error(program, reason, options.log_format)
+        if client is None and isinstance(error, ConfigError):
+            sys.exit(2)
+        sys.exit({AttackError: ATTACK_FAILED, ScriptError: SCRIPT_FAILED}.get(type(error), 1))
+
+
+def _fill_in(options: argparse.Namespace, script: ScriptProcess | None) -> None:
+    """Take unset options from the arguments of `comlad.join`, and then from the environment."""
+    environment: dict[str, Any] = {
+        name: os.environ.get(f"COMLAD_{name.upper()}") for name in ("server", "device", "keys")
+    }
+    environment["insecure"] = os.environ.get("COMLAD_INSECURE") == "1"
+    for source in ({} if script is None else script.join_options(), environment):
+        has_security = options.keys or options.insecure  # the two options exclude each other
+        for name, value in source.items():
+            is_settled = (
+                has_security if name in ("keys", "insecure") else vars(options)[name] is not None
+            )
+            if value and not is_settled:
+                setattr(options, name, Path(value) if name == "keys" else value)
+
+
+def _describe(error: Exception, server: str) -> str:
+    from comlad_device.connection import NoServerError, ServerRefusedError
+
+    if isinstance(error, ServerRefusedError):
+        return f"cannot join the server at {server}: {error}"
+    if isinstance(error, AttackError | ConfigError | NoServerError | ScriptError):
+        return str(error)
+    return describe_exception(error)  # for example, a bug in a plug-in
 
 
 async def _run_until_signal(client: "Client") -> int:
-    # Exiting immediately is safe, because a device saves its state before each reply.
-    with exit_in_time(130, stop=lambda _: os._exit(130)), handle_signals():
-        if client.keys is None:
-            return await client.run()
-        warnings = asyncio.create_task(warn_before_expiry(client.keys))
+    def stop(_: object) -> None:
+        # Exiting immediately is safe, because a device saves its state before each reply.
+        if client.script is not None:
+            client.script.terminate()
+        os._exit(130)
+
+    with exit_in_time(130, stop=stop), handle_signals():
+        warnings = client.keys and asyncio.create_task(warn_before_expiry(client.keys))
         try:
-            return await client.run()
+            work = client.run()
+            return await (
+                work if client.script is None else until_script_fails(client.script, work)
+            )
         finally:
-            warnings.cancel()
+            if warnings:
+                warnings.cancel()

@@ -12,6 +12,7 @@ from comlad.estimators import StateVectors
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.wire import (
+    DECLINED,
     WORKING,
     Resume,
     encode_checkpoints,
@@ -95,6 +96,9 @@ class Connections:
         if exchange is not None and data == WORKING:  # not counted, since it depends on timing
             exchange.working(time.monotonic())
             return
+        if exchange is not None and data == DECLINED:
+            self._decline(stream, exchange)
+            return
         if opened is not None and not (exchange is not None and is_empty_reply(data)):
             self._receive_reply(stream, opened, data)
         else:
@@ -107,6 +111,13 @@ class Connections:
             exchange.up_bytes += len(data)
             if ends_reply(data):
                 self._end_exchange(stream, exchange)
+
+    def _decline(self, stream: Stream, exchange: Exchange) -> None:
+        """Stop waiting for a process that has no update. It still owes an empty reply."""
+        if self._open is not None and self._open.plan.round == exchange.round:
+            self._open.cohort.declined.update(stream.devices)
+            self.dispatcher.awaited.difference_update(stream.devices)
+            self._changed.set()
 
     def _end_exchange(self, stream: Stream, exchange: Exchange) -> None:
         self.dispatcher.replied(stream, exchange)

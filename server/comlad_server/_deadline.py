@@ -53,7 +53,7 @@ class ReplyWait:
         seconds, left = devices.deadline_s or SHORTEST_DEADLINE_S, devices.repeats
         while not await self._wait_one_deadline(seconds):
             too_few = self._roster.shortfall(cohort)
-            if too_few is None or devices.skips_rounds:
+            if too_few is None or self._roster.may_skip(cohort):
                 return
             reason = f"round {cohort.round}: {too_few.reason}"
             if dispatcher.has_transferred(cohort.missing, seconds):
@@ -126,4 +126,5 @@ class ReplyWait:
     def _has_enough(self) -> bool:
         if not self._roster.shortfall(self._cohort):
             return True
-        return not (self._devices.skips_rounds or self._cohort.missing)
+        missing = self._cohort.missing
+        return missing <= self._cohort.declined if missing else not self._devices.skips_rounds

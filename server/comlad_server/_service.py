@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 
 from comlad.config import PeerIdentity
-from comlad.datasets import open_columns, weights_by_samples
+from comlad.datasets import open_columns, states_samples_at_join
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.runs import Direction
@@ -58,7 +58,7 @@ class TrainingService:
         problem = prepared.experiment.problem
         self._parse_ready = partial(
             parse_ready,
-            needs_samples=weights_by_samples(problem),
+            needs_samples=states_samples_at_join(problem),
             columns=len(open_columns(problem)),
         )
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent

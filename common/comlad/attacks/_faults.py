@@ -69,6 +69,8 @@ class Straggler(_DelayedAttack):
     Attacker knowledge: the models that it received.
     """
 
+    uses_gradients = True
+
     def __call__(self, view: View) -> NDArray[np.float64]:
         model = view.state.get(str(view.round - self.delay))
         return view.honest if model is None else view.coded_gradient(view.task, model=model)

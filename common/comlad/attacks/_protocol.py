@@ -120,7 +120,8 @@ class Attack(Protocol):
     """A configured attack: a frozen dataclass whose fields are its parameters.
 
     An omniscient attack sets `uses_honest_vectors = True`. An attack that only scales the device's
-    own honest vector may expose the factor as `own_factor`, which avoids building a `View`.
+    own honest vector may expose the factor as `own_factor`, which avoids building a `View`. An
+    attack that computes gradients sets `uses_gradients = True`; training scripts provide none.
     """
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:

@@ -51,6 +51,10 @@ class WrongTask:
     def uses_honest_vectors(self) -> bool:
         return self.choose == "farthest"
 
+    @property
+    def uses_gradients(self) -> bool:
+        return self.choose == "next"
+
     def __call__(self, view: View) -> NDArray[np.float64]:
         if self.choose == "next":
             return view.coded_gradient((view.task + 1) % view.device_count)
@@ -72,6 +76,8 @@ class PartialCorruption:
     """
 
     factor: float = -2.0
+
+    uses_gradients = True
 
     def __post_init__(self) -> None:
         require(np.isfinite(self.factor), "factor", self.factor, "must be a finite number")

@@ -33,6 +33,7 @@ from comlad.datasets._sample_data import (
     SampleData,
     is_on_devices,
     reading_test_set,
+    states_samples_at_join,
     weights_by_samples,
 )
 from comlad.datasets._samples import Samples, data_error, listed
@@ -77,6 +78,7 @@ __all__ = [
     "scale_warnings",
     "select_subsets",
     "source_files",
+    "states_samples_at_join",
     "weights_by_samples",
     "with_common_scales",
     "with_copies",

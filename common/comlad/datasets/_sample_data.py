@@ -349,7 +349,12 @@ def is_on_devices(problem: object) -> TypeGuard[SampleData]:
 
 
 def weights_by_samples(problem: object) -> bool:
-    return isinstance(problem, SampleData) and problem.weights == "samples"
+    return getattr(problem, "weights", None) == "samples"
+
+
+def states_samples_at_join(problem: object) -> bool:
+    """Return True if devices must state their sample counts in Ready; scripts do so later."""
+    return isinstance(problem, SampleData) and weights_by_samples(problem)
 
 
 @contextmanager

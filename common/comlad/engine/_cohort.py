@@ -23,6 +23,7 @@ class Cohort:
         rejected: The reason for each rejected reply, by device id.
         excluded: All devices that are excluded in this round. Participants are also `rejected`.
         ignored: Excluded participants whose reply may still arrive.
+        declined: Devices that have announced that they will send no update in this round.
         recovered: Devices that lost their state and fetched a replacement from the server.
         steps: The number of local steps that a reply claims if it is below K, by device id.
         samples: The number of training samples that each device claims to have.
@@ -49,6 +50,7 @@ class Cohort:
         self.rejected: dict[int, str] = {}
         self.not_finite = 0  # the number of replies that were rejected for NaN or infinity
         self.excluded, self.ignored, self.recovered = set[int](), set[int](), set[int]()
+        self.declined = set[int]()
         self.steps: dict[int, int] = {}
         self.samples: Mapping[int, int] = {}
         self.held_out: Mapping[int, int] = {}

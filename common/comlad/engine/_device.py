@@ -199,4 +199,4 @@ def device_messages(
     for device, state in zip(group.devices, sent, strict=True):
         if state or device in attack_states or device in after:
             after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
-    return payloads, after
+    return group.method.local.outgoing(group.devices, payloads), after

@@ -58,6 +58,9 @@ class Devices:
         samples: With [problem] weights = "samples", the certified sample count of each device. It
             caps the count that the device claims.
         cap: With [problem] weights = "samples", the largest share of the weight for one device.
+        command: With [problem] kind = "external", the training script that `comlad run` and `comlad
+            study` start once per device, such as ["python", "train.py"].
+        directory: The working directory of `command` (default: that of the experiment file).
     """
 
     count: int
@@ -76,6 +79,8 @@ class Devices:
     max_staleness: int = 0
     grace: float | None = None
     final_wait_s: float | None = None
+    command: tuple[str, ...] | None = None
+    directory: str | None = None
 
     def __post_init__(self) -> None:
         count, byzantine, f = self.count, self.byzantine, self.byzantine_count
@@ -106,6 +111,9 @@ class Devices:
         staleness, grace = self.max_staleness, self.grace
         require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
         require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
+        require(self.command != (), "command", [], "must name a program")
+        is_valid = self.directory is None or self.command is not None
+        require(is_valid, "directory", self.directory, "requires command", code="conflict")
         if self.samples is not None:
             is_valid = len(self.samples) == count and all(map(is_sample_count, self.samples))
             requirement = f"must have {count} entries, each {SAMPLE_COUNT}"

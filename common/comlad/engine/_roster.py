@@ -199,7 +199,7 @@ class Roster:
         self.busy = {i: sent for i in owing if (sent := cohort.round_of(i)) >= oldest}
         counts = _Counts.of(cohort)
         # Otherwise the engine has enforced the quorum, which may differ when a run is replayed.
-        checks_quorum = self.devices.skips_rounds or not counts.accepted
+        checks_quorum = self.may_skip(cohort) or not counts.accepted
         if checks_quorum and (too_few := self._below_quorum(counts)):
             return too_few
         if too_few := self._too_few_cached(counts):
@@ -207,6 +207,12 @@ class Roster:
         if self.samples:
             return self._weighted(cohort, self.samples)
         return Tally(tuple(sorted(cohort.counted)), self._expected_byzantine(counts))
+
+    def may_skip(self, cohort: Cohort) -> bool:
+        """Return True if a round with too few replies closes without changing the model."""
+        return self.devices.skips_rounds or bool(
+            cohort.missing and cohort.missing <= cohort.declined
+        )
 
     def shortfall(self, cohort: Cohort) -> TooFew | None:
         """The reason why the round should wait for more replies; None if it can close."""

@@ -10,12 +10,11 @@ from comlad.estimators import aggregates_messages
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.device_data import load_all_data
 from comlad.method import (
-    DeviceMethod,
     Method,
     RoundAggregator,
     ServerOptimizer,
+    device_method,
     downlink_stage,
-    local_update,
     round_aggregator,
 )
 from comlad.problems import Objective
@@ -24,15 +23,15 @@ from comlad.problems import Objective
 def build_method(experiment: Experiment, objective: Objective, batch_size: int | None) -> Method:
     """Build the method of a prepared experiment."""
     coding, estimator, seed = experiment.coding, experiment.estimator, experiment.seed
-    local = local_update(
+    device = device_method(
         objective,
         coding,
         experiment.devices.count,
         estimator=estimator,
         local=experiment.local,
         batch_size=batch_size,
+        compressor=experiment.compressor,
     )
-    device = DeviceMethod(local, estimator, experiment.compressor)
 
     optimizer = ServerOptimizer(experiment.step)
     keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from comlad.aggregation import Aggregation, UsesTrustedDevice
+from comlad.attacks import PoisonsData
 from comlad.audit import needs_commitments
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor, mask_scope, preserved_structure
@@ -18,9 +19,9 @@ from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Ef14, Estimator, RoSdhb, keeps_own_model
 from comlad.method import Local, StateLayout
 from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
-from comlad.problems import PROBLEMS, Problem
+from comlad.problems import PROBLEMS, External, Problem
 
-Runner = Literal["inprocess", "kubernetes"]
+Runner = Literal["inprocess", "processes", "kubernetes"]
 
 
 class Setup(NamedTuple):
@@ -207,6 +208,26 @@ _TOLERATED_WEIGHT = Feature(
 _GRADIENT_METRICS = Feature(
     "[evaluation] gradients", "evaluation.gradients", lambda s: s.measures_gradients
 )
+_SCRIPTS = Feature(
+    '[problem] kind = "external"', "problem.kind", lambda s: isinstance(s.problem, External)
+)
+_SCRIPT_COMMAND = Feature("[devices] command", "devices.command", lambda s: s.devices.command)
+_LOCAL = Feature("[local]", "local", lambda s: s.local != Local())
+_MODEL_CHANGES = Feature(
+    "[local] optimizer or a training script",
+    "local.optimizer",
+    lambda s: _OPTIMIZER.applies(s) or _SCRIPTS.applies(s),
+)
+_ON_DATA = Feature(
+    "an attack on the data or its gradients",
+    "attack.kind",
+    lambda s: isinstance(s.attack, PoisonsData) or getattr(s.attack, "uses_gradients", False),
+)
+_SCRIPT_PROCESSES = Feature(
+    "training scripts in separate device processes",
+    "--engine",
+    lambda s: _SCRIPTS.applies(s) and s.runner in ("processes", "kubernetes"),
+)
 _INPROCESS = Feature("the in-process engine", "--engine", lambda s: s.runner == "inprocess")
 _KUBERNETES = Feature("comlad kubernetes", "", lambda s: s.runner == "kubernetes")
 
@@ -221,7 +242,40 @@ _WITH_BUDGET = f"{_SYNCHRONOUS} (with local steps, local.budget_s keeps slow dev
 _USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
 _GROUP_NORM = "use GroupNorm"
 
+_OWN_LOOP = "the script runs its own training loop"
+
 CONFLICTS = (
+    Conflict(_SHARED, _SCRIPTS, "a script has only its own data", "remove [coding]"),
+    Conflict(
+        _AUDIT,
+        _SCRIPTS,
+        "the server cannot recompute a script's update",
+        "remove [audit] and use a robust aggregator",
+    ),
+    Conflict(
+        _PRIVACY,
+        _SCRIPTS,
+        "comlad cannot bound the influence of a record on a script's update",
+        "remove [privacy] and use Opacus in the script (see docs/own-loop.md)",
+    ),
+    Conflict(_LOCAL, _SCRIPTS, _OWN_LOOP, "remove [local]"),
+    Conflict(_MINIBATCHES, _SCRIPTS, _OWN_LOOP, "remove sampling.batch_size"),
+    Conflict(_VARIANCE_REDUCED, _SCRIPTS, _TWO_MODELS, "remove [estimator]"),
+    Conflict(_GRADIENT_METRICS, _SCRIPTS, _OWN_LOOP, "set evaluation.gradients = false"),
+    Conflict(_ON_DATA, _SCRIPTS, "only the script can access its data", _USE_KIND),
+    Conflict(
+        _OMNISCIENT,
+        _SCRIPT_PROCESSES,
+        "the attack needs the honest updates, which only the other devices' scripts can compute",
+        "use comlad run --engine inprocess, or an attack such as sign-flip",
+    ),
+    Conflict(
+        _SCRIPT_COMMAND,
+        _SCRIPTS,
+        "built-in problems need no script",
+        "remove devices.command",
+        requires=True,
+    ),
     Conflict(_AUDIT, _PRIVACY, "the server cannot recompute secret noise", "remove [audit]"),
     Conflict(
         _PATIENCE,
@@ -405,7 +459,7 @@ CONFLICTS = (
     Conflict(_VARIANCE_REDUCED, _LOCAL_STEPS, _TWO_MODELS, "set local.steps = 1"),
     Conflict(
         _OWN_MODEL,
-        _OPTIMIZER,
+        _MODEL_CHANGES,
         "without one, an update is a gradient instead of a model difference",
         'set estimator.into = "update"',
         requires=True,

@@ -17,7 +17,7 @@ from comlad.experiment._compatibility import Runner, Setup, check_compatibility
 from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
-from comlad.problems import FiniteSumObjective, Objective, Problem
+from comlad.problems import External, FiniteSumObjective, Objective, Problem
 from comlad.rng import Stream, run_generator
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -122,6 +122,11 @@ class Experiment:
         return StateLayout(self.estimator, self.local.optimizer)
 
     @property
+    def uses_scripts(self) -> bool:
+        """True if the devices' own training scripts compute the updates."""
+        return isinstance(self.problem, External)
+
+    @property
     def keeps_subsets(self) -> bool:
         """True if device k computes only subset k in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
@@ -147,7 +152,8 @@ class Experiment:
 
     def weighting(self, stated: Mapping[int, int]) -> Weighting:
         """The aggregation weights for the sample counts that devices report, by device ID."""
-        devices, is_central = self.devices, not is_on_devices(self.problem)
+        devices = self.devices
+        is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified = dict(enumerate(devices.samples or ()))
         return Weighting.of(stated, tolerate, certified, devices.cap, are_measured=is_central)

@@ -60,7 +60,7 @@ class Prepared(Loaded):
 
     @property
     def shares_initial_model(self) -> bool:
-        return self.experiment.start_from is None
+        return self.experiment.start_from is None and not self.experiment.uses_scripts
 
     @cached_property
     def fleet(self) -> Fleet | None:

@@ -15,7 +15,7 @@ from comlad.datasets import SampleData
 from comlad.engine import Devices
 from comlad.errors import ConfigError
 from comlad.method import Local
-from comlad.problems import Problem
+from comlad.problems import External, Problem
 
 Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]
@@ -30,6 +30,15 @@ class Given(NamedTuple):
     devices: Devices
     local: Local
     problem: Problem
+
+    @property
+    def uses_scripts(self) -> bool:
+        return isinstance(self.problem, External)
+
+    @property
+    def sends_model_changes(self) -> bool:
+        """True if an update is a model difference; plain steps divide that by their rate."""
+        return self.uses_scripts or self.local.optimizer is not None
 
 
 class Preset(Protocol):
@@ -53,10 +62,9 @@ class FedAvg:
     needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, given: Given) -> Table:
-        # A local optimizer sends the model difference; plain steps divide it by their rate.
-        rate = 1.0 if given.local.optimizer else given.local.learning_rate
+        rate = 1.0 if given.sends_model_changes else given.local.learning_rate
         keeps_subsets = given.tables.get("coding", {}).items() <= _FIXED_SUBSETS.items()
-        is_weighted = keeps_subsets and isinstance(given.problem, SampleData)
+        is_weighted = keeps_subsets and isinstance(given.problem, SampleData | External)
         return {
             "problem": {"weights": "samples"} if is_weighted else {},
             "aggregator": {"kind": "mean"},
@@ -179,9 +187,9 @@ PRESETS: Registry[Preset] = Registry(
 )
 
 
-def check_optimizer(preset: Preset, name: str, local: Local) -> None:
+def check_optimizer(preset: Preset, name: str, given: Given) -> None:
     """Raise ConfigError if the preset requires a local optimizer and there is none."""
-    if local.optimizer is None and preset.needs_optimizer:
+    if preset.needs_optimizer and not given.sends_model_changes:
         example = '{ kind = "adamw", learning_rate = 2e-4 }'
         message = f"{name} requires a local optimizer; set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
@@ -224,8 +232,8 @@ def _with_common_defaults(
     own_estimator = "kind" in given.tables.get("estimator", {})
     return {
         "attack": {"replaces": "message"} if has_attack and not own_estimator else {},
-        "sampling": {"batch_size": 8},
-        "local": {"optimizer": {"clip": 1.0}},
+        "sampling": {} if given.uses_scripts else {"batch_size": 8},
+        "local": {} if given.uses_scripts else {"optimizer": {"clip": 1.0}},
         "estimator": method["estimator"],
         "compressor": method["compressor"],
         "aggregator": method.get("aggregator", aggregator),

@@ -200,7 +200,8 @@ def fixed_settings(experiment: Experiment) -> dict[str, Any]:
     # If rounds are skipped, the quorum affects the model.
     skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
     closing = "deadline_s", "min_bytes_per_s", "too_few", "repeats", "max_staleness", "grace"
-    for key in (*closing, *(() if skips else ["quorum"]), "samples", "cap", "final_wait_s"):
+    others = "samples", "cap", "final_wait_s", "command", "directory"
+    for key in (*closing, *(() if skips else ["quorum"]), *others):
         tables["devices"].pop(key, None)
     return tables
 
@@ -238,6 +239,9 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
     tables = {name: _load_table(name, given[name], directory) for name in _TABLES if name in given}
     tables, filled_in = _with_defaults(tables)
     devices = _read_settings(tables, "devices")
+    if devices.command is not None:
+        place = Path(directory or "", devices.directory or "").absolute()
+        devices = replace(devices, directory=str(place))
     with error_context("[aggregator]"):
         aggregation = Aggregation.from_table(tables.get("aggregator", {}))
     problem = _read_component(tables, "problem")
@@ -282,7 +286,7 @@ def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, li
         preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
         devices, local = (_read_settings(tables, name) for name in ("devices", "local"))
         given = Given(tables, devices, local, _read_component(tables, "problem"))
-        check_optimizer(preset, source, local)
+        check_optimizer(preset, source, given)
         with error_context("[preset]"):
             tables, filled_in[source] = fill_in(tables, preset.defaults(given))
     if "audit" in tables:

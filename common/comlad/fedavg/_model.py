@@ -12,9 +12,7 @@ from numpy.typing import NDArray
 from comlad.aggregation import aggregate_buffers
 from comlad.config import invalid
 from comlad.errors import ConfigError, MessageError
-
-# The names of normalization statistics in PyTorch, Keras and Flax.
-BUFFERS = r"running_(mean|var)|moving_(mean|variance)|batch_stats"
+from comlad.tensors import BUFFERS, is_buffer
 
 _FLOATS, _INTEGERS = "f", "iub"  # numpy dtype kinds
 
@@ -55,7 +53,7 @@ class GlobalModel:
             if array.dtype.kind not in _FLOATS + _INTEGERS:
                 message = f"array {name!r} must contain floats or integers, but is {array.dtype}"
                 raise ConfigError(message, code="wrong-type")
-            if array.dtype.kind in _FLOATS and not (buffers and re.search(buffers, name)):
+            if not is_buffer(name, array, buffers):
                 self._parameters[name] = slice(self._size, self._size + array.size)
                 self._size += array.size
         if not self._size:

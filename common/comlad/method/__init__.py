@@ -25,15 +25,17 @@ from comlad.method._downlink import (
     model_checksum,
 )
 from comlad.method._local_steps import COUNTERS, TRAINED_ROUNDS, Local
-from comlad.method._local_update import LocalResult, LocalUpdate, SiteEvaluator, local_update
+from comlad.method._local_update import LocalResult, LocalUpdate, SiteEvaluator
 from comlad.method._method import (
     MASK_KEY_BYTES,
     DeviceMethod,
     Method,
     StateLayout,
+    device_method,
     split_keys,
     uncompressed,
 )
+from comlad.method._script_update import SAMPLES_TRAILER_BYTES, ScriptResult, ScriptUpdate
 from comlad.method._server_optimizer import ServerOptimizer, Stepped, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
@@ -41,6 +43,7 @@ __all__ = [
     "COUNTERS",
     "MASK_KEY_BYTES",
     "MAX_UPDATES",
+    "SAMPLES_TRAILER_BYTES",
     "TRAINED_ROUNDS",
     "Aggregate",
     "AggregatorInput",
@@ -54,6 +57,8 @@ __all__ = [
     "Method",
     "RoundAggregator",
     "Sampling",
+    "ScriptResult",
+    "ScriptUpdate",
     "SentModel",
     "ServerOptimizer",
     "SiteEvaluator",
@@ -63,9 +68,9 @@ __all__ = [
     "Steps",
     "TaskBatch",
     "add_change",
+    "device_method",
     "downlink_stage",
     "is_finite",
-    "local_update",
     "model_checksum",
     "round_aggregator",
     "split_keys",

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.coding import Coding, DecodableCoding
+from comlad.compression import Payload
 from comlad.config import has_shortcut
 from comlad.estimators import (
     LAST_MODEL,
@@ -110,6 +111,16 @@ class LocalUpdate:
         model, full_round = batch.model, batch.full_round
         rows = self._coded_gradients(batch, model)
         return [LocalGradient(model, row, None, full_round) for row in rows], [{}] * len(rows)
+
+    def declined(self, devices: Sequence[int]) -> set[int]:
+        """The devices that have chosen to send no update in their latest round."""
+        return set()
+
+    def outgoing(
+        self, devices: Sequence[int], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        """The payloads to send, given those that the devices' latest updates have become."""
+        return payloads
 
     def lazy(self) -> "LocalUpdate":
         """An equivalent stage that computes only the coordinates that are read, if that pays."""

@@ -13,8 +13,11 @@ from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, m
 from comlad.estimators import Estimator, Vector
 from comlad.method._aggregator import RoundAggregator
 from comlad.method._downlink import FullModel
-from comlad.method._local_update import LocalUpdate
+from comlad.method._local_steps import Local
+from comlad.method._local_update import LocalUpdate, local_update
+from comlad.method._script_update import Scripts, ScriptUpdate
 from comlad.method._server_optimizer import ServerOptimizer
+from comlad.problems import ExternalObjective, Objective
 from comlad.steps import Optimizer
 
 MASK_KEY_BYTES = 16
@@ -170,6 +173,27 @@ class Method(DeviceMethod):
         """
         chance = self.estimator.full_round_probability
         return chance > 0 and (not has_replies or bool(rng.random() < chance))
+
+
+def device_method(
+    objective: Objective,
+    coding: Coding,
+    device_count: int,
+    *,
+    local: Local,
+    batch_size: int | None,
+    estimator: Estimator,
+    compressor: Compressor,
+) -> DeviceMethod:
+    """Select the stages that run on a device."""
+    common = objective, coding, device_count
+    stage: LocalUpdate
+    if isinstance(objective, ExternalObjective):
+        scripts = Scripts()
+        stage = ScriptUpdate(*common, estimator=estimator, scripts=scripts, evaluator=scripts)
+    else:
+        stage = local_update(*common, estimator=estimator, local=local, batch_size=batch_size)
+    return DeviceMethod(stage, estimator, compressor)
 
 
 def uncompressed(compressor: Compressor) -> Identity:

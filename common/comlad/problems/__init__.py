@@ -2,6 +2,7 @@
 
 from comlad.config import Registry
 from comlad.datasets import Arrays, Data
+from comlad.problems._external import External, ExternalObjective
 from comlad.problems._language_model import LanguageModel
 from comlad.problems._least_squares import LeastSquares, RidgeRegression
 from comlad.problems._linear_models import clipped_sum
@@ -34,6 +35,8 @@ __all__ = [
     "Arrays",
     "ClippingObjective",
     "Data",
+    "External",
+    "ExternalObjective",
     "FiniteSumObjective",
     "LabelledObjective",
     "LanguageModel",
@@ -63,6 +66,7 @@ PROBLEMS: Registry[Problem] = Registry(
     "problems",
     Problem,
     {
+        "external": External,
         "language-model": LanguageModel,
         "least-squares": LeastSquares,
         "linear-regression": LinearRegression,

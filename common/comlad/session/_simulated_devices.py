@@ -150,6 +150,7 @@ class SimulatedDevices:
                 self.metrics[device] = evaluator.round_metrics(
                     device, plan.round, assignment.model, assignment.buffers
                 )
+        self._opened.cohort.declined |= group.method.local.declined(group.devices)
         for hook in self._hooks:
             payloads = hook(group.devices, payloads, before, after)
         self.payloads.update(zip(group.devices, payloads, strict=True))

@@ -131,7 +131,7 @@ class Simulation:
         self._network.exchange(opened, source)
         opened.cohort.samples = self._claimed_samples(opened, recorded)
 
-        may_close = source.is_replay or roster.devices.skips_rounds
+        may_close = source.is_replay or roster.may_skip(opened.cohort)
         if not may_close and (too_few := roster.shortfall(opened.cohort)):
             raise RoundError(f"round {round}: {too_few.reason}", code=too_few.code)
         for hook in self._hooks:

@@ -24,6 +24,7 @@ from comlad.wire._audited_states import (
 from comlad.wire._broadcast import Broadcast
 from comlad.wire._chunks import Uploads
 from comlad.wire._control import (
+    DECLINED,
     MAX_JOIN_BYTES,
     PROCESS_KEY_BYTES,
     WORKING,
@@ -70,6 +71,7 @@ from comlad.wire._welcome import (
 
 __all__ = [
     "ARRAYS_CHUNK_BYTES",
+    "DECLINED",
     "MAX_JOIN_BYTES",
     "MAX_MESSAGE_BYTES",
     "PROCESS_KEY_BYTES",

@@ -17,8 +17,9 @@ PROTOCOL = 2
 # Enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16
-# The serialized Working message, which has no fields.
+# The serialized messages that have no fields.
 WORKING = pb.TrainRequest(working=pb.Working()).SerializeToString()
+DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
 # Larger integers are not exact in float64 or in most JSON parsers.
 _MAX_SAMPLES = 2**53
 # Up to this magnitude, sums of squares stay finite.

@@ -32,8 +32,8 @@ from comlad.engine import (
 )
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Prepared
-from comlad.method import DeviceMethod, Downlink, Local, LocalUpdate, StateLayout, local_update
+from comlad.experiment import Prepared, Setup, check_compatibility
+from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
 from comlad.problems import (
     PROBLEMS,
@@ -142,15 +142,15 @@ class Welcome:
         if self.batch is not None and not self._has_samples(objective):
             message = "the server set a batch size, but a subset of the data has no samples"
             raise MessageError(message, key="Welcome.batch", code="mismatch")
-        local = local_update(
+        method = device_method(
             objective,
             self.coding,
             self.device_count,
             estimator=self.estimator,
             local=self.local,
             batch_size=self.batch,
+            compressor=self.compressor,
         )
-        method = DeviceMethod(local, self.estimator, self.compressor)
         if self.privacy is not None:
             method = with_noise(method, self.privacy.simulated(self.rounds))
         return device_group(method, keys, attack, options, secrets)
@@ -158,6 +158,11 @@ class Welcome:
     @property
     def device_state(self) -> StateLayout:
         return StateLayout(self.estimator, self.local.optimizer)
+
+    def check_compatibility(self, attack: Attack | None) -> None:
+        """Raise ConfigError if the settings conflict with each other, or with this attack."""
+        stages = self.problem, self.coding, self.estimator, self.compressor, self.batch, self.local
+        check_compatibility(Setup(*stages, self.audited, self.privacy, attack, runner="processes"))
 
     def arithmetic(self, local: LocalUpdate) -> Arithmetic:
         """Fingerprint the arithmetic of this process by computing one gradient."""
@@ -221,7 +226,7 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
     )
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
-        if experiment.start_from is None:
+        if prepared.shares_initial_model:
             welcome.initial_key = run_key(experiment.seed, Stream.INITIAL)
     return welcome
 

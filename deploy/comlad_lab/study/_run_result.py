@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import file_digest, sha256
+from os.path import isfile
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 
 from comlad.config import DEVICE_ID, is_reference, loaded_function, without_directories
 from comlad.datasets import source_files
+from comlad.engine import Devices
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.problems import Pretrained
@@ -226,11 +228,14 @@ def result_key(
     del tables["name"]
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
+    tables["devices"].pop("directory", None)
     tables, digests = without_directories(tables)  # the directory of a study may be moved
     files = {name: digest.hex() for name, digest in digests.items()}
     content = {"version": _VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
+    if experiment.devices.command is not None:
+        content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
     if baseline is not None:
         content["baseline"] = repr(baseline)
     if report:
@@ -242,9 +247,16 @@ def result_key(
     return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:20]
 
 
+def _script_files(devices: Devices) -> list[Path]:
+    """The files that [devices] command names, and the Python files in its directory."""
+    directory = Path(devices.directory or "")
+    named = {path for word in devices.command or () if isfile(path := directory / word)}
+    return sorted(named | {*directory.glob("*.py")})
+
+
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
     """The device data files and the data files named in [problem]."""
-    named = [problem.get(key) for key in ("data", "test", "arrays")]
+    named = [problem.get(key) for key in ("data", "test", "arrays", "initial")]
     sources = [x for x in named if isinstance(x, str) and x != "devices" and not is_reference(x)]
     sources = [
         source.replace(DEVICE_ID, str(device))

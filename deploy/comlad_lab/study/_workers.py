@@ -32,6 +32,7 @@ from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.cores import usable_cores
 from comlad.session import Simulation
 from comlad_lab.run import run_prepared, with_local_data
+from comlad_lab.scripts import running_scripts
 from comlad_lab.study._fedbuff import read_variant, run_fedbuff
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 
@@ -82,7 +83,8 @@ def compute(job: Job) -> RunResult:
         if job.engine == "processes":
             result = _run_networked(prepared, job)
         else:
-            with threadpool_limits(1):  # the number of BLAS threads affects rounding
+            # The number of BLAS threads affects rounding.
+            with threadpool_limits(1), running_scripts(prepared, strict=True):
                 result = _simulate(prepared) if fedbuff is None else run_fedbuff(prepared, fedbuff)
         shown = experiment_warnings(prepared.experiment)  # already printed by the runner
         warnings = [w for w in (*run_warnings(prepared), *result.warnings) if w not in shown]
@@ -123,7 +125,7 @@ def _run_networked(prepared: Prepared, job: Job) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
         # Overwriting is safe: a job runs only if it has no stored result.
-        run_prepared(prepared, directory, "processes", overwrite=True)
+        run_prepared(prepared, directory, "processes", overwrite=True, strict=True)
         return read_run(directory)[1]
 
 

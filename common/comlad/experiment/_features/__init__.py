@@ -10,11 +10,12 @@ from comlad.experiment._features.base import Feature
 from comlad.experiment._features.device_data import DeviceData
 from comlad.experiment._features.local_training import LocalSteps
 from comlad.experiment._features.privacy import DifferentialPrivacy
+from comlad.experiment._features.scripts import TrainingScripts
 from comlad.experiment._features.weights import SampleWeights
 
 __all__ = ["Feature", "features_of"]
 
-_FEATURES = (LocalSteps, Audits, DifferentialPrivacy, DeviceData, SampleWeights)
+_FEATURES = (LocalSteps, Audits, DifferentialPrivacy, DeviceData, SampleWeights, TrainingScripts)
 
 
 def features_of(experiment: Experiment) -> list[Feature]:

@@ -27,13 +27,13 @@ _USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 class LocalSteps(Feature):
     @classmethod
     def of(cls, experiment: Experiment) -> Self | None:
-        return cls() if experiment.local.steps > 1 or experiment.local.optimizer else None
+        return cls() if experiment.local.steps > 1 or _sends_model_changes(experiment) else None
 
     def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
         local, step = experiment.local, experiment.step
         if local.optimizer is not None:
             local.optimizer.load()
-        if local.optimizer or local.learning_rate:
+        if _sends_model_changes(experiment) or local.learning_rate:
             return experiment
         if not isinstance(step, Sgd):
             message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
@@ -61,7 +61,7 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def _compression_warnings(experiment: Experiment) -> Iterator[str]:
-    local, step, aggregator = experiment.local, experiment.step, experiment.aggregator
+    step, aggregator = experiment.step, experiment.aggregator
     has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
     estimator = experiment.estimator
     if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
@@ -69,7 +69,7 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "
             f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
         )
-    if local.optimizer is None:
+    if not _sends_model_changes(experiment):
         return
     if isinstance(step, Sgd) and step.momentum and (has_mask or is_top_k):
         yield (
@@ -88,6 +88,10 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
             f"device sends; add [audit], or {_USE_ROUND_ROBIN}"
         )
+
+
+def _sends_model_changes(experiment: Experiment) -> bool:
+    return experiment.local.optimizer is not None or experiment.uses_scripts
 
 
 def _sends_top_k(experiment: Experiment) -> bool:

@@ -1,0 +1,66 @@
+"""Set up [problem] kind = "external": the devices' own training scripts compute the updates."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Self
+
+from comlad.aggregation import SAMPLE_COUNT, is_sample_count
+from comlad.compression import Buffer
+from comlad.datasets import weights_by_samples
+from comlad.engine import HookState, Roster, RoundHook, ServerState
+from comlad.errors import ConfigError, MessageError
+from comlad.experiment._experiment import Experiment
+from comlad.experiment._features.base import Feature
+from comlad.experiment._loaded import Loaded
+from comlad.method import SAMPLES_TRAILER_BYTES, Method
+from comlad.problems import External
+
+
+class TrainingScripts(Feature):
+    @classmethod
+    def of(cls, experiment: Experiment) -> Self | None:
+        return cls() if isinstance(experiment.problem, External) else None
+
+    def check_local_devices(self, run: Loaded) -> None:
+        if run.experiment.devices.command is None:
+            message = (
+                '[problem] kind = "external" needs a script for each device; set devices.command = '
+                '["python", "train.py"], or start comlad-server and the scripts yourself'
+            )
+            raise ConfigError(message, key="devices.command", code="missing")
+
+    def adapt(self, run: Loaded, method: Method) -> Method:
+        is_weighted = weights_by_samples(run.experiment.problem)
+        return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
+
+    def hooks(
+        self,
+        run: Loaded,
+        method: Method,
+        roster: Roster,
+        start: ServerState,
+        saved: Mapping[str, HookState],
+    ) -> list[RoundHook]:
+        return [_SampleCounts(roster)] if weights_by_samples(run.experiment.problem) else []
+
+
+class _SampleCounts(RoundHook):
+    """Reads the sample count at the end of each reply. A device's first count is its weight.
+
+    Other devices state their count when they join, but a script knows it only when it sends.
+    """
+
+    name = "samples"
+
+    def __init__(self, roster: Roster) -> None:
+        self._roster = roster
+
+    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
+        trailer = indices[-SAMPLES_TRAILER_BYTES:]
+        count = int.from_bytes(trailer, "little")
+        if len(trailer) < SAMPLES_TRAILER_BYTES or not is_sample_count(count):
+            reason = f"the reply must end with its number of samples, {SAMPLE_COUNT}"
+            raise MessageError(reason, key="indices")
+        if device not in self._roster.samples:
+            self._roster.samples = {**self._roster.samples, device: count}
+        return indices[:-SAMPLES_TRAILER_BYTES]

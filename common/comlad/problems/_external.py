@@ -1,0 +1,103 @@
+"""The problem "external": each device runs the user's own training script."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePath
+from typing import Any, ClassVar, Literal, Self
+
+import numpy as np
+from numpy.random import Generator
+
+from comlad.config import error_context, loaded_function, require
+from comlad.datasets import Arrays, Data
+from comlad.errors import ConfigError, describe_exception
+from comlad.problems._protocol import Indices, Objective, Vector
+from comlad.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
+
+
+@dataclass(frozen=True, slots=True)
+class External:
+    """A model that devices train with their own code and data, through `comlad.join`.
+
+    A device's update is the change of its model, x_t − y, so a server learning rate of 1 averages
+    the devices' models.
+
+    Args:
+        initial: The safetensors file with the initial model; see `comlad.save_initial`.
+        evaluate: "FILE.py:FUNCTION", which the server calls with the model as a dict of numpy
+            arrays, and which returns numbers by name (default: only devices evaluate the model).
+        weights: "samples" weights each update by the count that its script passes to `round.send`.
+    """
+
+    initial: str = ""
+    evaluate: str | None = None
+    weights: Literal["equal", "samples"] = "equal"
+
+    SERVER_ONLY: ClassVar = ("initial", "evaluate")
+
+    def resolve_paths(self, directory: PurePath) -> Self:
+        return replace(self, initial=self.initial and str(directory / self.initial))
+
+    def load(self, subsets: int, seed: int) -> Data:
+        """The only data that devices receive is the `Layout` of the model."""
+        hint = 'write the file with comlad.save_initial(model, "initial.safetensors")'
+        require(bool(self.initial), "initial", self.initial, "must be set", hint, code="missing")
+        with error_context("initial:"):
+            layout, _ = read_tensors(Path(self.initial))
+        return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
+
+    def objective(self, data: Data) -> "ExternalObjective":
+        layout = Layout.from_json(data.train.get("layout", np.empty(0)).tobytes())
+        buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
+        if self.initial:  # devices receive the buffers with each round
+            buffers = flatten(layout.buffers, read_tensors(Path(self.initial))[1], layout.dtype)
+        return ExternalObjective(self, layout, buffers, np.dtype(layout.dtype))
+
+
+@dataclass(frozen=True, eq=False)
+class ExternalObjective(Objective):
+    """A model whose loss and data only the devices' scripts know."""
+
+    problem: External
+    layout: Layout
+    buffers: Vector
+    dtype: np.dtype[Any]
+
+    @property
+    def dimension(self) -> int:
+        return total_size(self.layout.parameters)
+
+    def initial(self, rng: Generator) -> Vector:
+        _, arrays = read_tensors(Path(self.problem.initial))
+        return flatten(self.layout.parameters, arrays, self.layout.dtype)
+
+    def initial_buffers(self) -> Vector:
+        return self.buffers
+
+    def with_buffers(self, buffers: Vector) -> Self:
+        return replace(self, buffers=buffers)
+
+    def gradients(self, model: Vector, subsets: Indices) -> Vector:
+        message = (
+            "the attack computes gradients, but a training script provides only its update; "
+            "choose an attack that changes the update, such as sign-flip"
+        )
+        raise ConfigError(message, key="attack", code="conflict")
+
+    def loss(self, model: Vector) -> float:
+        return self.evaluate(model).get("loss", np.nan)
+
+    def evaluate(self, model: Vector) -> Mapping[str, float]:
+        if self.problem.evaluate is None:
+            return {}
+        try:
+            return named_numbers(loaded_function(self.problem.evaluate)(self.named_arrays(model)))
+        except Exception as error:
+            message = f"[problem] evaluate failed: {describe_exception(error)}"
+            raise ConfigError(message, key="problem.evaluate", code="failed") from error
+
+    def named_arrays(self, model: Vector) -> Arrays:
+        layout = self.layout
+        arrays = dict(views(layout.parameters, model.astype(self.dtype)))
+        arrays |= views(layout.buffers, self.buffers.copy())
+        return arrays | {x: np.array(np.rint(arrays[x]), t) for x, t in layout.integers.items()}

@@ -1,0 +1,75 @@
+"""Run the devices' training scripts for the in-process engine."""
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from comlad.errors import RoundError
+from comlad.experiment import Prepared
+from comlad.method import ScriptResult, ScriptUpdate
+from comlad.rng import device_key
+from comlad_deploy.scripts import ScriptFailures, script_environment
+from comlad_device.script import ScriptError, ScriptProcess
+
+_STDERR = 2  # standard output is reserved for the results
+
+
+@contextmanager
+def running_scripts(prepared: Prepared, *, strict: bool = False) -> Iterator[None]:
+    """Start the script of each device, if the experiment has one, and end them all afterwards.
+
+    Args:
+        strict: End the run if any script fails, instead of continuing with the other devices.
+
+    Raises:
+        ScriptError: A script failed before the first round, or after the last.
+    """
+    experiment, stage = prepared.experiment, prepared.method.local
+    if not isinstance(stage, ScriptUpdate):
+        yield
+        return
+    prepared.check_device_data()
+    failures, scripts = ScriptFailures(experiment, strict), list[_Script]()
+    with ExitStack() as stack:
+        for device in range(experiment.devices.count):
+            scripts.append(_Script(prepared, device, failures))
+            stack.callback(scripts[-1].stop, "the run has stopped")
+        for device, script in enumerate(scripts):
+            with _naming(device):
+                script.join_options()
+                key = device_key(experiment.seed, device)
+                script.welcome(stage, device, key, experiment.rounds)
+        stage.scripts.update(enumerate(scripts))
+        yield
+        for device, script in enumerate(scripts):
+            with _naming(device):
+                if script.has_final_model:  # the others are stopped
+                    script.wait()
+
+
+@contextmanager
+def _naming(device: int) -> Iterator[None]:
+    try:
+        yield
+    except ScriptError as error:
+        raise ScriptError(f"device {device} failed: {error}") from error
+
+
+class _Script(ScriptProcess):
+    """A script whose failure is reported when a round needs its result."""
+
+    def __init__(self, prepared: Prepared, device: int, failures: ScriptFailures) -> None:
+        self._device, self._failures, devices = device, failures, prepared.experiment.devices
+        variables = script_environment(devices, device)
+        streams = {"stdin": subprocess.DEVNULL, "stdout": _STDERR}
+        # In a new session, Ctrl-C reaches only the engine, which saves its results first.
+        place = {"cwd": devices.directory, "start_new_session": True}
+        super().__init__(devices.command or (), variables, **streams, **place)
+
+    def result(self) -> ScriptResult:
+        result = super().result()
+        if self.failure.done():
+            reason = f"device {self._device} failed: {self.failure.result()}"
+            if not self._failures.tolerates(self._device, reason):
+                raise RoundError(reason, code="too-few-replies")
+        return result

@@ -1,0 +1,72 @@
+"""The local channel between a training script and the process that runs its device.
+
+Each message is a JSON object with an "event", followed by any vectors. The conversation is:
+
+    script   join      the arguments of `comlad.join`
+    device   welcome   the layout of the model, and the facts about the run
+    script   ready     the model matches the layout
+    device   round     the model and the buffers               (these two repeat)
+    script   reply     metrics; the change of the model and the new buffers, unless skipped
+    device   final     the final model and buffers
+    script   reply     metrics of the final model
+
+Either side may send "error" with a reason instead, and then closes the channel.
+"""
+
+import json
+import os
+from collections.abc import Sequence
+from multiprocessing.connection import Client, Connection, Listener
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from comlad.tensors import Array
+
+# The environment variable that tells a script where to connect: the result of `listen`.
+INVITATION = "COMLAD_CHANNEL"
+# A connection allocates the whole rest of a message for every read, so messages must be small.
+_PIECE_BYTES = 2**20
+
+
+class Message(NamedTuple):
+    event: str
+    fields: dict[str, Any]
+    vectors: Sequence[Array] = ()
+
+
+class Channel:
+    """One end of the channel. Both methods raise OSError or EOFError once it is closed."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    @classmethod
+    def connect(cls, invitation: str) -> "Channel":
+        key, _, address = invitation.partition(" ")
+        return cls(Client(address, authkey=bytes.fromhex(key)))
+
+    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        sizes = [(vector.dtype.name, len(vector)) for vector in vectors]
+        self._connection.send_bytes(json.dumps([event, fields, sizes]).encode())
+        for vector in vectors:
+            data = np.ascontiguousarray(vector).view(np.uint8).data
+            for start in range(0, len(data), _PIECE_BYTES):
+                self._connection.send_bytes(data[start : start + _PIECE_BYTES])
+
+    def receive(self) -> Message:
+        event, fields, sizes = json.loads(self._connection.recv_bytes())
+        vectors = [np.empty(size, dtype) for dtype, size in sizes]
+        for vector in vectors:
+            for start in range(0, vector.nbytes, _PIECE_BYTES):
+                self._connection.recv_bytes_into(vector.view(np.uint8).data, start)
+        return Message(event, fields, vectors)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def listen() -> tuple[Listener, str]:
+    """Create a local socket or pipe, and an invitation with its address and its secret key."""
+    listener = Listener(authkey=(key := os.urandom(16)))
+    return listener, f"{key.hex()} {listener.address}"

@@ -1,0 +1,171 @@
+"""The device's end of the channel: start a training script, and let it compute the rounds."""
+
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, cast
+
+from comlad.datasets import weights_by_samples
+from comlad.errors import ComladError, ConfigError
+from comlad.method import ScriptResult, ScriptUpdate
+from comlad.problems import ExternalObjective
+from comlad.tensors import Array
+from comlad_device.script._channel import INVITATION, Channel, Message, listen
+
+# Between SIGTERM and SIGKILL.
+_GRACE_S = 5.0
+
+
+class ScriptError(ComladError):
+    """A training script that has failed, or has exited before the run was over."""
+
+
+class ScriptProcess:
+    """Implements the `Script` of the local update stage with a process that calls `comlad.join`.
+
+    Args:
+        command: The script's command line. If it is empty, the script is the parent of this
+            process, and reads the invitation to the channel from its standard output.
+        variables: Additions to the script's environment.
+        options: Further arguments of `subprocess.Popen`.
+
+    Attributes:
+        failure: Completes with the reason if the script leaves before it has the final model.
+        has_final_model: True once `finish` has been called, unless the script had left.
+
+    Raises:
+        ConfigError: The command cannot be started.
+    """
+
+    def __init__(
+        self, command: Sequence[str], variables: Mapping[str, str] = {}, **options: Any
+    ) -> None:
+        self.failure: Future[str] = Future()
+        self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
+        self._listener, invitation = listen()
+        self._channel: Channel | None = None
+        self._inbox: SimpleQueue[Message | None] = SimpleQueue()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._welcome: dict[str, Any] | None = None
+        self._task: tuple[int, int] | None = None  # the latest round and plan
+        self._result: ScriptResult | None = None  # None while the script is training
+        self.has_final_model = False
+        if command:
+            environment = {**os.environ, **variables, INVITATION: invitation}
+            try:
+                self._process = subprocess.Popen(command, env=environment, **options)
+            except OSError as error:
+                self._listener.close()
+                message = f"cannot start the script {' '.join(command)!r}: {error}"
+                raise ConfigError(message, key="devices.command", code="unavailable") from error
+            Thread(target=self._watch, args=[self._process], daemon=True).start()
+        else:
+            print(invitation, flush=True)
+        Thread(target=self._read, daemon=True).start()
+
+    def join_options(self) -> dict[str, Any]:
+        """Wait until the script calls `comlad.join`, and return the options that it has set."""
+        return {name: value for name, value in self._expect().fields.items() if value is not None}
+
+    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, rounds: int) -> None:
+        """Let the script compare its model with the server's; raises ScriptError on a mismatch."""
+        objective, seed = cast("ExternalObjective", stage.objective), int.from_bytes(key[:4])
+        weighs = weights_by_samples(objective.problem)
+        fields = {"layout": objective.layout.to_json(), "weighs": weighs}
+        if self._welcome is None:
+            self._welcome = fields
+            ids = {"device": device, "device_count": stage.device_count}
+            self._send("welcome", **fields, **ids, rounds=rounds, seed=seed)
+            self._expect()
+        elif fields != self._welcome:
+            raise ScriptError("the server now trains a different model; start the script again")
+
+    def start(self, round: int, plan_id: int, model: Array, buffers: Array) -> None:
+        if self._task != (round, plan_id):
+            self._task, self._result = (round, plan_id), None
+            self._send("round", model, buffers, number=round)
+
+    def result(self) -> ScriptResult:
+        if self._result is None:
+            _, fields, vectors = self._receive() or Message("reply", {"metrics": {}})
+            self._result = ScriptResult(fields["metrics"], fields.get("samples", 0), *vectors)
+        return self._result
+
+    def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
+        if self._task is not None:
+            self.result()
+        self.has_final_model, self._result = not self.failure.done(), None
+        self._send("final", model, buffers)
+        return self.result().metrics
+
+    def wait(self) -> None:
+        """Wait for the script to exit after the run; raises ScriptError if it fails."""
+        self._raise_in_script("the run is over, but this device has not received the final model")
+        if self._process is not None and (status := self._process.wait()):
+            raise ScriptError(f"the script exited with status {status} after the run")
+
+    def stop(self, reason: str) -> None:
+        """End a script that this process has started; a parent raises an error with the reason."""
+        if self._process is None:
+            self._raise_in_script(reason)
+            return
+        with suppress(subprocess.TimeoutExpired):  # a script that has left may still be writing
+            self._process.wait(_GRACE_S if self.failure.done() else 0)
+        self.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_GRACE_S)
+        self._process.kill()
+
+    def terminate(self) -> None:
+        """Send SIGTERM to a script that this process has started."""
+        if self._process is not None:
+            self._process.terminate()
+
+    def _raise_in_script(self, reason: str) -> None:
+        if not self.has_final_model:
+            self._send("error", reason=reason)
+
+    def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        if self._channel is not None:
+            with suppress(OSError):  # `_read` notices that the script has left
+                self._channel.send(event, *vectors, **fields)
+
+    def _receive(self) -> Message | None:
+        """The script's next message; None once it has left."""
+        if (message := self._inbox.get()) is None:
+            self._inbox.put(None)
+        return message
+
+    def _expect(self) -> Message:
+        if (message := self._receive()) is None:
+            raise ScriptError(self.failure.result())
+        return message
+
+    def _read(self) -> None:
+        """Receive all messages, so that a script's exit is noticed even between rounds."""
+        reason = "the script exited before the run was over"
+        try:
+            with self._listener:
+                self._channel = Channel(self._listener.accept())
+            while (message := self._channel.receive()).event != "error":
+                self._inbox.put(message)
+            reason = message.fields["reason"]
+        except (EOFError, OSError):
+            pass
+        finally:
+            self._end(reason)
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        status = process.wait()
+        if self._channel is None:
+            self._listener.close()
+            self._end(f"the script exited with status {status} before it called comlad.join")
+
+    def _end(self, reason: str) -> None:
+        if not (self.has_final_model or self.failure.done()):
+            self.failure.set_result(reason)
+        self._inbox.put(None)

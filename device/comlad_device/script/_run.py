@@ -1,0 +1,303 @@
+"""`comlad.join`: the API through which a training script takes part in a run."""
+
+import logging
+import operator
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
+from types import TracebackType
+from typing import Any, Self
+
+import numpy as np
+
+from comlad.aggregation import SAMPLE_COUNT, is_sample_count
+from comlad.config import require
+from comlad.errors import ComladError
+from comlad.tensors import Array, Layout, named_numbers, total_size, views
+from comlad.wire import check_metrics
+from comlad_device.script._channel import INVITATION, Channel, Message
+from comlad_device.script._tensors import ModelTensors
+
+logger = logging.getLogger("comlad")
+
+# The time that the device process gets to deliver the last metrics after the script has left.
+_EXIT_S = 30.0
+
+
+def join(
+    model: Any,
+    *,
+    keep_local: Iterable[str] = (),
+    server: str | None = None,
+    device: int | None = None,
+    keys: str | os.PathLike[str] | None = None,
+    insecure: bool = False,
+    connect_timeout: float | None = None,
+) -> "Run":
+    """Join a run with `[problem] kind = "external"` as one device; blocks until it is admitted.
+
+        with comlad.join(model, keep_local=["head.*"]) as run:
+            for round in run:                           # `model` now holds the global weights
+                round.report(evaluate(model))           # optional
+                train_one_epoch(model, loader, optimizer)
+                round.send(samples=len(loader.dataset))
+        # `model` now holds the final global weights
+
+    If `comlad run`, `comlad-device` or `comlad-byzantine` has started the script, its options take
+    precedence over the arguments that describe the connection.
+
+    Args:
+        model: A PyTorch module on any accelerator, or a dict of numpy arrays. It is updated in
+            place. Frozen parameters are never sent, and tied weights are sent once.
+        keep_local: Patterns such as "head.*" for the tensors that are neither sent nor overwritten.
+        server: HOST:PORT (default: $COMLAD_SERVER).
+        device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
+        keys: The directory with this host's key and certificate (default: $COMLAD_KEYS).
+        insecure: Connect to a remote server without TLS (default: true if $COMLAD_INSECURE is 1).
+        connect_timeout: The seconds for which the server may be unreachable (default: no limit).
+
+    Raises:
+        ConfigError: The model does not match the server's, or a pattern matches no tensor.
+        ComladError: The server cannot be reached or refuses the device. Iterating over the run and
+            `Round.send` raise this too.
+    """
+    patterns = [keep_local] if isinstance(keep_local, str) else [*keep_local]
+    options = {
+        "server": server,
+        "device": None if device is None else str(device),
+        "keys": None if keys is None else os.path.abspath(keys),
+        "insecure": insecure or None,
+        "connect_timeout": connect_timeout,
+    }
+    return Run(model, patterns, options)
+
+
+class Run:
+    """A device's participation in a run: a context manager, and an iterator over its rounds.
+
+    Attributes:
+        device: The id of this device, from 0 to `device_count` − 1.
+        device_count: The number of devices in the run.
+        rounds: The number of rounds of the run. A slow or restarted device receives fewer.
+        seed: A 32-bit seed that depends on the experiment's seed and on the device.
+    """
+
+    def __init__(self, model: Any, keep_local: list[str], options: Mapping[str, Any]) -> None:
+        self._model, self._keep_local = model, keep_local
+        self._round: Round | None = None
+        self._final_metrics: dict[str, float] | None = None  # None until the last round is over
+        self._samples: int | None = None
+        tensors = ModelTensors(model, keep_local)
+        self._cleanup = ExitStack()
+        try:
+            self._channel = _connect(self._cleanup)
+            self._send("join", **options)
+            welcome = self._receive().fields
+            self.device: int = welcome["device"]
+            self.device_count: int = welcome["device_count"]
+            self.rounds: int = welcome["rounds"]
+            self.seed: int = welcome["seed"]
+            self._layout, self._is_weighted = Layout.from_json(welcome["layout"]), welcome["weighs"]
+            tensors.check(self._layout)
+            for warning in _layout_warnings(tensors, self._layout):
+                logger.warning("comlad: device %d: %s", self.device, warning)
+            self._send("ready")
+        except BaseException as error:
+            self._close(error)
+            raise
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> "Round":
+        """Wait for the next round, and load its global weights into the model."""
+        if self._round is not None and self._round.is_open:
+            self._round.skip("round.send() was not called")
+        if self._final_metrics is not None:
+            raise StopIteration
+        event, fields, (model, buffers) = self._receive()
+        tensors, layout = self._tensors(), self._layout
+        tensors.load(layout.parameters, model)
+        tensors.load(layout.buffers, buffers)
+        if event == "final":
+            self._final_metrics = {}
+            raise StopIteration
+        # A half-precision model has rounded the weights. That error must not enter the update.
+        self._round = Round(self, fields["number"], tensors.read_into(layout.parameters, model))
+        self._buffers = buffers
+        return self._round
+
+    def report(self, metrics: Mapping[str, Any]) -> None:
+        """Report metrics of the final model, after the loop and before the `with` block ends."""
+        if self._final_metrics is None:
+            raise ComladError(
+                "run.report() is for the final model; in the loop, use round.report()"
+            )
+        self._final_metrics = _with_metrics(self._final_metrics, metrics)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+        self._close(error)
+
+    def _close(self, error: BaseException | None) -> None:
+        with self._cleanup, suppress(AttributeError, OSError):  # there may be no channel
+            if self._final_metrics is not None:
+                self._channel.send("reply", metrics=self._final_metrics)
+                return
+            reason = "left the loop before the run was over"
+            if error is not None:
+                reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
+            where = "" if self._round is None else f" in round {self._round.number}"
+            self._channel.send("error", reason=f"the script{where} {reason}")
+
+    def _tensors(self) -> ModelTensors:
+        """The model's tensors; checked each time, because the script may unfreeze or add some."""
+        tensors = ModelTensors(self._model, self._keep_local)
+        tensors.check(self._layout)
+        return tensors
+
+    def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        try:
+            self._channel.send(event, *vectors, **fields)
+        except OSError:
+            self._receive()  # raises the reason why the device process has exited
+            raise
+
+    def _receive(self) -> Message:
+        try:
+            message = self._channel.receive()
+        except (EOFError, OSError):
+            raise ComladError("the comlad-device process has exited", code="stopped") from None
+        if message.event == "error":
+            raise ComladError(message.fields["reason"])
+        return message
+
+
+class Round:
+    """One round of a run. The model holds the global weights when the round begins.
+
+    Attributes:
+        number: t, starting at 0. Numbers may be missing, or repeat after the server has restarted.
+        is_open: True until `send` or `skip` is called.
+    """
+
+    def __init__(self, run: Run, number: int, start: Array) -> None:
+        self._run, self._start, self._metrics = run, start, dict[str, float]()
+        self.number, self.is_open = number, True
+
+    def report(self, metrics: Mapping[str, Any]) -> None:
+        """Report named numbers, such as the accuracy of the global model on a local test set."""
+        self._require_open("report")
+        self._metrics = _with_metrics(self._metrics, metrics)
+
+    def send(self, samples: int | None = None) -> None:
+        """Send the change of the model since the round began, and the model's buffers.
+
+        This returns immediately; the upload continues in the background. An update that contains
+        NaN or infinity is dropped with a warning.
+
+        Args:
+            samples: The size of the local training set. It is required with [problem] weights =
+                "samples", where the first count is the device's weight for the whole run.
+        """
+        self._require_open("send")
+        run, layout, tensors = self._run, self._run._layout, self._run._tensors()
+        count = self._sample_count(samples) if run._is_weighted else 0
+        change = tensors.read_into(layout.parameters, self._start.copy())
+        with np.errstate(over="ignore", invalid="ignore"):
+            np.subtract(self._start, change, out=change)
+            buffers = tensors.read_into(layout.buffers, run._buffers.copy())
+        for name, values in (*views(layout.parameters, change), *views(layout.buffers, buffers)):
+            if not np.isfinite(values).all():
+                self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
+                return
+        if not change.any():
+            self._warn("no parameter has changed; train the model that you passed to comlad.join")
+        self._reply(change, buffers, samples=count)
+
+    def skip(self, reason: str = "") -> None:
+        """End the round without an update; the server does not wait for one. Logs the reason."""
+        self._require_open("skip")
+        if reason:
+            self._warn(f"{reason}; the run continues without this update")
+        self._reply()
+
+    def _reply(self, *vectors: Array, **fields: Any) -> None:
+        self.is_open, self._start = False, np.empty(0)
+        self._run._send("reply", *vectors, metrics=self._metrics, **fields)
+
+    def _sample_count(self, samples: Any) -> int:
+        hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
+        require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
+        count, earlier, self._run._samples = operator.index(samples), self._run._samples, samples
+        if earlier not in (None, count):
+            self._warn(
+                f"samples changed from {earlier} to {count}, but only the first count is used"
+            )
+        return count
+
+    def _require_open(self, method: str) -> None:
+        if not self.is_open:
+            message = f"round.{method}() was called after round {self.number} had been sent"
+            raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
+
+    def _warn(self, text: str) -> None:
+        logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
+
+
+def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Add a user's metrics; raises ValueError if the server would reject them."""
+    check_metrics(merged := earlier | named_numbers(metrics))
+    for name in metrics:
+        if not np.isfinite(merged[name]):
+            logger.warning("comlad: the metric %r is %s, and is not reported", name, merged[name])
+    return merged
+
+
+def _connect(cleanup: ExitStack) -> Channel:
+    """Connect to the process that has started this script, or start a comlad-device."""
+    # A script's own child processes must not inherit the invitation.
+    if not (invitation := os.environ.pop(INVITATION, "")):
+        command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
+        # In a new session, Ctrl-C reaches only the script. The device exits with the channel.
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
+        )
+        cleanup.callback(_wait_for_exit, process)
+        assert process.stdout is not None
+        with process.stdout:
+            if not (invitation := process.stdout.readline().decode().strip()):
+                raise ComladError("comlad-device could not be started; see its message above")
+    channel = Channel.connect(invitation)
+    cleanup.callback(channel.close)
+    if hasattr(os, "register_at_fork"):  # otherwise workers keep a killed script's channel open
+        os.register_at_fork(after_in_child=channel.close)
+    return channel
+
+
+def _wait_for_exit(process: subprocess.Popen[bytes]) -> None:
+    try:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(_EXIT_S)
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:
+    shapes = {**layout.parameters, **layout.buffers}
+    if unused := {name: shapes[name] for name in shapes.keys() & (tensors.local | tensors.frozen)}:
+        yield (
+            f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
+            "local or frozen here, so this device never updates them; to save their bytes, create "
+            "the initial file with comlad.save_initial"
+        )
+    if layout.frozen not in (None, tensors.frozen_checksum()):
+        yield (
+            "the frozen tensors differ from those of the initial model and are never sent; "
+            "load the same pretrained weights, or seed their initialization, on every device"
+        )

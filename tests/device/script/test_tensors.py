@@ -1,0 +1,176 @@
+"""Copying weights between a user's model and the vectors of a run."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from expected_errors import raises
+from safetensors.numpy import save_file
+
+import comlad
+from comlad.tensors import Layout, flatten, read_tensors, total_size
+from comlad_device.script._tensors import ModelTensors
+
+
+def layout_of(model: Any, directory: Path, keep_local: list[str] | None = None) -> Layout:
+    comlad.save_initial(model, directory / "initial", keep_local=keep_local or [])
+    return read_tensors(directory / "initial")[0]
+
+
+def arrays() -> dict[str, Any]:
+    return {"body": np.ones((2, 3), np.float32), "head.bias": np.ones(2, np.float32)}
+
+
+def test_separates_parameters_from_statistics_and_counters(tmp_path: Path) -> None:
+    model = arrays() | {"norm/moving_variance": np.ones(3, np.float32), "steps": np.array(7)}
+
+    layout = layout_of(model, tmp_path)
+
+    assert layout.parameters == {"body": (2, 3), "head.bias": (2,)}
+    assert layout.buffers == {"norm/moving_variance": (3,), "steps": ()}
+    assert (layout.integers, layout.dtype) == ({"steps": "int64"}, "float32")
+    assert Layout.from_json(layout.to_json()) == layout
+
+
+def test_loads_in_place_or_replaces_a_read_only_array(tmp_path: Path) -> None:
+    model = arrays()
+    body, model["head.bias"].flags.writeable = model["body"], False
+
+    ModelTensors(model, []).load(layout_of(model, tmp_path).parameters, np.arange(8.0))
+
+    assert body.ravel().tolist() == [0, 1, 2, 3, 4, 5]
+    assert (model["head.bias"].tolist(), model["head.bias"].dtype) == ([6, 7], np.float32)
+
+
+def test_neither_loads_nor_reads_a_local_tensor_that_the_server_has(tmp_path: Path) -> None:
+    layout, model = layout_of(arrays(), tmp_path), arrays() | {"head.bias": np.full(5, 9.0)}
+    tensors = ModelTensors(model, ["head.*"])
+
+    tensors.check(layout)
+    tensors.load(layout.parameters, np.full(8, 2.0))
+
+    assert model["head.bias"].tolist() == [9] * 5
+    assert tensors.read_into(layout.parameters, np.zeros(8)).tolist() == [2] * 6 + [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("model", "named"),
+    [
+        (arrays() | {"body": np.ones((3, 2))}, "'body' has shape (3, 2) in this model, but (2, 3)"),
+        (arrays() | {"extra": np.ones(1)}, "server's model lacks the tensor 'extra'"),
+        ({"body": np.ones((2, 3)), "top": np.ones(2)}, "'head.bias' (it has 'top'"),
+        (arrays() | {"head.bias": np.ones(2, int)}, "'head.bias' is a buffer here"),
+    ],
+)
+def test_names_a_mismatch(model: Any, named: str, tmp_path: Path) -> None:
+    with raises("mismatch", "model") as caught:
+        ModelTensors(model, []).check(layout_of(arrays(), tmp_path))
+
+    assert named in str(caught.value)
+
+
+def test_refuses_a_pattern_that_would_keep_nothing_private() -> None:
+    with raises("unknown-name", "keep_local"):
+        ModelTensors(arrays(), ["heads.*"])
+
+
+@pytest.mark.parametrize(
+    "model", [[np.ones(2)], {"a": {"b": np.ones(2)}}, {"a": np.ones(2, complex)}]
+)
+def test_refuses_an_unsupported_model(model: Any) -> None:
+    with raises("wrong-type", "model"):
+        ModelTensors(model, [])
+
+
+@pytest.mark.parametrize(
+    ("constant", "code"),
+    [(np.array([-np.inf]), "not-finite"), (np.array([2**40 + 1]), "wrong-type")],
+)
+def test_refuses_a_constant_that_a_run_would_change(
+    constant: Any, code: Any, tmp_path: Path
+) -> None:
+    with raises(code):
+        layout_of(arrays() | {"mask": constant}, tmp_path)
+
+    assert not layout_of(arrays() | {"mask": constant}, tmp_path, ["mask"]).buffers
+
+
+@pytest.mark.parametrize("text", ["[]", "{}", '{"parameters": {"a": [-1]}, "buffers": {}}', "\xff"])
+def test_refuses_a_malformed_layout_from_the_server(text: str) -> None:
+    with raises("invalid-value"):
+        Layout.from_json(text)
+
+
+@pytest.mark.torch
+class TestPyTorch:
+    @pytest.fixture
+    def model(self) -> Any:
+        nn = pytest.importorskip("torch").nn
+        model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3), nn.Linear(3, 3))
+        model[2].weight = model[0].weight
+        model[3].requires_grad_(False)
+        model.register_buffer("average", model[0].bias.detach().clone())
+        return model
+
+    def test_shares_tied_weights_once_and_frozen_ones_never(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        layout = layout_of(model, tmp_path)
+
+        assert [*layout.parameters] == ["0.bias", "0.weight", "1.bias", "1.weight", "2.bias"]
+        statistics = ["1.num_batches_tracked", "1.running_mean", "1.running_var"]
+        assert [*layout.buffers] == [*statistics, "average"]
+
+    def test_keeps_a_tensor_local_under_all_its_names(self, model: Any, tmp_path: Path) -> None:
+        assert "0.weight" not in layout_of(model, tmp_path, ["2.*"]).parameters
+
+    def test_round_trips_a_half_precision_model(self, model: Any, tmp_path: Path) -> None:
+        layout = layout_of(model.bfloat16(), tmp_path)
+        tensors, weight = ModelTensors(model, []), model[0].weight
+
+        for shapes in (layout.parameters, layout.buffers):
+            tensors.load(shapes, values := np.arange(total_size(shapes), dtype=np.float32))
+            assert tensors.read_into(shapes, np.zeros_like(values)).tolist() == values.tolist()
+        assert weight is model[0].weight  # an optimizer still refers to it
+
+    def test_keeps_the_precision_of_a_float64_model(self, model: Any, tmp_path: Path) -> None:
+        layout = layout_of(model.double(), tmp_path)
+
+        ModelTensors(model, []).load(layout.parameters, np.full(21, 0.1))
+
+        assert (layout.dtype, model[0].bias[0].item()) == ("float64", 0.1)
+
+    def test_reads_a_plain_bfloat16_state_dict(self, tmp_path: Path) -> None:
+        torch = pytest.importorskip("torch")
+        from safetensors.torch import save_file as save_torch
+
+        save_torch({"w": torch.tensor([1.5, -3.0]).bfloat16()}, tmp_path / "initial")
+        layout, saved = read_tensors(tmp_path / "initial")
+
+        assert flatten(layout.parameters, saved, layout.dtype).tolist() == [1.5, -3]
+
+    def test_refuses_a_file_that_counts_tied_weights_twice(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        del model.average
+        save_file({x: y.numpy() for x, y in model.state_dict().items()}, tmp_path / "initial")
+
+        with raises("mismatch") as caught:
+            ModelTensors(model, []).check(read_tensors(tmp_path / "initial")[0])
+
+        assert "'0.weight' and '2.weight' are tied" in str(caught.value)
+
+    def test_notices_a_parameter_that_is_unfrozen_later(self, model: Any, tmp_path: Path) -> None:
+        layout = layout_of(model, tmp_path)
+        model[3].requires_grad_(True)
+
+        with raises("mismatch"):
+            ModelTensors(model, []).check(layout)
+
+    def test_notices_different_frozen_weights(self, model: Any, tmp_path: Path) -> None:
+        layout = layout_of(model, tmp_path)
+        same = ModelTensors(model, []).frozen_checksum()
+        model[3].weight += 1
+
+        assert same == layout.frozen != ModelTensors(model, []).frozen_checksum()

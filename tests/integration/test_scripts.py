@@ -1,0 +1,317 @@
+"""Training scripts as devices: [problem] kind = "external" and comlad.join."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tomli_w
+import training_script
+from cluster import (
+    PATIENCE_S,
+    free_address,
+    read_rounds,
+    run_comlad,
+    serving,
+    summary_in,
+    wait_until,
+)
+from expected_errors import raises
+from safetensors.numpy import load_file
+from training_script import data_of, evaluate, new_model, train
+
+import comlad
+from comlad.errors import ComladError
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = training_script.__file__
+ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
+ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial(new_model(), "initial.safetensors")
+
+
+def experiment(*faults: str, count: int = 3, **tables: Any) -> dict[str, Any]:
+    devices = {"count": count, "command": ["python", SCRIPT, *faults], **tables.pop("devices", {})}
+    problem = {"kind": "external", "initial": os.path.abspath("initial.safetensors")}
+    problem |= tables.pop("problem", {})
+    own = {"name": "scripts", "rounds": 4, "preset": "fedavg"}
+    return {**own, "devices": devices, "problem": problem, **tables}
+
+
+def run(tables: dict[str, Any], engine: str, *options: str) -> subprocess.CompletedProcess[str]:
+    Path("scripts.toml").write_text(tomli_w.dumps(tables))
+    return run_comlad("run", "scripts.toml", "--engine", engine, "--out", engine, *options)
+
+
+def fedavg_by_hand(count: int, rounds: int, without: tuple[int, int] | None = None) -> Any:
+    model = new_model()
+    for round in range(rounds):
+        devices = [device for device in range(count) if (device, round) != without]
+        trained = [{name: np.array(value) for name, value in model.items()} for _ in devices]
+        for device, own in zip(devices, trained, strict=True):
+            train(own, *data_of(device))
+        sizes = [len(data_of(device)[1]) for device in devices]
+        model = {x: np.average([own[x] for own in trained], axis=0, weights=sizes) for x in model}
+    return model
+
+
+def assert_close(model: Any, expected: Any) -> None:
+    assert model.keys() == expected.keys()
+    for name in expected:
+        np.testing.assert_allclose(model[name], expected[name], rtol=1e-12, err_msg=name)
+
+
+@contextmanager
+def site(address: str, device: int, *faults: str) -> Iterator[subprocess.Popen[str]]:
+    """A script that its user starts with `python train.py`."""
+    variables = {**os.environ, "COMLAD_SERVER": address, "COMLAD_DEVICE": str(device)}
+    command = [sys.executable, SCRIPT, *faults]
+    with subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def assert_succeed(*processes: subprocess.Popen[str]) -> None:
+    for process in processes:
+        errors = process.communicate(timeout=PATIENCE_S)[1]
+        assert process.returncode == 0, errors
+
+
+def wait_for_script(device: int) -> int:
+    """Wait until a script blocks at its fault "wait", and return its process id."""
+    path = Path(f"waiting-{device}")
+    wait_until(lambda: path.exists() and bool(path.read_text()), "the script's round")
+    return int(path.read_text())
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str) -> None:
+    done = run(experiment(), engine)
+
+    assert (done.returncode, done.stderr) == (0, "")
+    saved = load_file(f"{engine}/model.safetensors")
+    assert_close(saved, fedavg_by_hand(3, 4))
+    assert saved["steps"].dtype == np.int64
+    for device in range(3):
+        with np.load(f"final-{device}.npz") as final:
+            np.testing.assert_equal(dict(final), saved)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"aggregator": ROBUST},
+        {"preset": {"kind": "robust-low-bandwidth", "bits_per_parameter": 4, "bits": 4}},
+        {"preset": "diloco"},
+        {"compressor": {"kind": "top-k", "keep": 0.5}, "estimator": {"kind": "ef21"}},
+    ],
+    ids=["fedavg", "low-bandwidth", "diloco", "ef21"],
+)
+def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
+    attacked = experiment(count=5, devices={"byzantine": 1}, attack={"kind": "sign-flip"}, **tables)
+
+    statuses = [run(attacked, engine).returncode for engine in ("inprocess", "processes")]
+
+    local, networked = summary_in(Path("inprocess")), summary_in(Path("processes"))
+    assert statuses == [0, 0]
+    assert local["model_sha256"] == networked["model_sha256"]
+    for way in ("up", "down"):
+        assert local["bytes"][way]["message"] == networked["bytes"][way]["message"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("attack", [{"kind": "sign-flip", "factor": -10.0}, {"kind": "alie"}])
+def test_withstands_an_attacker_with_a_robust_aggregator(attack: dict[str, Any]) -> None:
+    problem = {"evaluate": f"{SCRIPT}:evaluate"}
+    tables = experiment(count=5, devices={"byzantine": 1}, attack=attack, problem=problem)
+
+    done = run(tables | {"rounds": 15, "aggregator": ROBUST}, "inprocess")
+
+    assert done.returncode == 0, done.stderr
+    error = evaluate(load_file("inprocess/model.safetensors"))["mse"]
+    assert error < 0.01
+    assert summary_in(Path("inprocess"))["metrics"]["mse"] == error
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("nan", "device 1, round 3: tensor 'w' contains NaN"),
+        pytest.param("forget", "round 3: round.send() was not called", marks=pytest.mark.long),
+        pytest.param("raise", "round 3 raised ValueError: the disk is", marks=pytest.mark.long),
+    ],
+)
+def test_continues_without_a_faulty_update(engine: str, fault: str, message: str) -> None:
+    done = run(experiment(f"{fault}:1:3", devices={"deadline_s": 1000.0}), engine)
+
+    assert done.returncode == 0, done.stderr
+    assert message in done.stderr
+    assert_close(load_file(f"{engine}/model.safetensors"), fedavg_by_hand(3, 4, without=(1, 3)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_skips_a_round_in_which_no_script_sends(engine: str) -> None:
+    done = run(experiment("forget:*:1", devices={"deadline_s": 1000.0}), engine)
+
+    assert done.returncode == 0, done.stderr
+    assert_close(load_file(f"{engine}/model.safetensors"), fedavg_by_hand(3, 3))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_ends_the_run_if_all_scripts_fail(engine: str) -> None:
+    done = run(experiment("raise:*:1"), engine)
+
+    assert done.returncode == 1
+    assert "raised ValueError: the disk is full" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_names_a_mismatched_tensor_before_training(engine: str) -> None:
+    comlad.save_initial(new_model() | {"w": np.zeros(7)}, "initial.safetensors")
+
+    done = run(experiment(), engine)
+
+    assert done.returncode == 1
+    assert (
+        "'w' has shape (8,) in this model, but (7,) on the server" in done.stderr.splitlines()[-1]
+    )
+
+
+@pytest.mark.long
+def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> None:
+    tables, address = experiment(rounds=6, devices={"quorum": 3}), free_address()
+    with ExitStack() as stack:
+        with serving(tables, tmp_path, "--checkpoint-every=1", listen=address) as server:
+            others = [stack.enter_context(site(address, device)) for device in (0, 1)]
+            with site(address, 2, "wait:2:1"):
+                wait_for_script(2)
+            Path("waiting-2").unlink()
+            restarted = stack.enter_context(site(address, 2, "wait:2:4"))
+            wait_for_script(2)
+            server.process.send_signal(signal.SIGKILL)
+        with serving(tables, tmp_path, "--resume", listen=address) as server:
+            Path("continue").touch()
+            server.finish()
+        assert_succeed(restarted, *others)
+
+    assert_close(load_file(tmp_path / "out/model.safetensors"), fedavg_by_hand(3, 6))
+
+
+@pytest.mark.long
+def test_a_script_that_blocks_after_quick_rounds_keeps_reconnecting(tmp_path: Path) -> None:
+    tables, address = experiment(count=1), free_address()
+    with site(address, 0, "wait:0:2") as script:
+        with serving(tables, tmp_path, "--checkpoint-every=1", listen=address):
+            wait_for_script(0)
+        with serving(tables, tmp_path, "--resume", "--log-level=info", listen=address) as server:
+            wait_until(lambda: any(x["event"] == "joined" for x in server.events()), "the device")
+            Path("continue").touch()
+            server.finish()
+        assert_succeed(script)
+
+
+@pytest.mark.long
+def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path) -> None:
+    assert run_comlad("keys", "--devices", 3, "--out", "keys").returncode == 0
+    tables = experiment(rounds=1, problem={"weights": "equal"})
+    with serving(tables, tmp_path, keys=tmp_path / "keys") as server:
+        variables = {**os.environ, "COMLAD_SERVER": server.address, "COMLAD_KEYS": "keys"}
+        attack = [sys.executable, "-m", "comlad_device.byzantine", "--attack", "sign-flip"]
+        commands = [[], [], [*attack, "--set", "factor=-1", "--"]]
+        sites = [
+            subprocess.Popen(
+                [*command, sys.executable, SCRIPT],
+                env={**variables, "COMLAD_DEVICE": str(device)},
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+            for device, command in enumerate(commands)
+        ]
+        assert_succeed(*sites)
+        server.finish()
+
+    trained = [new_model() for _ in range(3)]
+    for device, model in enumerate(trained):
+        train(model, *data_of(device))
+    expected = (trained[0]["w"] + trained[1]["w"] - trained[2]["w"]) / 3
+    np.testing.assert_allclose(load_file(tmp_path / "out/model.safetensors")["w"], expected)
+
+
+@pytest.mark.long
+def test_asynchronous_rounds_do_not_wait_for_a_blocked_script(tmp_path: Path) -> None:
+    tables = experiment(rounds=6, devices={"max_staleness": 100})
+    with serving(tables, tmp_path) as server, ExitStack() as stack:
+        sites = [stack.enter_context(site(server.address, i, "wait:2:0")) for i in range(3)]
+        wait_until(lambda: server.rounds_closed() >= 5, "rounds without device 2")
+        Path("continue").touch()
+        assert_succeed(*sites)
+        server.finish()
+
+    assert len(read_rounds(server.out)) == 6
+    assert Path("final-2.npz").exists()
+
+
+@pytest.mark.long
+def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
+    script = Path("train.py")
+    script.write_text(Path(SCRIPT).read_text())
+    tables = experiment(problem={"evaluate": f"{SCRIPT}:evaluate"})
+    tables["devices"]["command"] = ["python", "train.py"]
+    Path("scripts.toml").write_text(tomli_w.dumps(tables))
+    Path("study.toml").write_text('experiment = "scripts.toml"\nseeds = 1\n')
+    before = run_comlad("study", "study.toml", "--out", "study")
+    script.write_text(script.read_text().replace("range(5)", "range(1)"))
+
+    after = run_comlad("study", "study.toml", "--out", "study")
+
+    assert (before.returncode, after.returncode) == (0, 0), before.stderr + after.stderr
+    assert len([*Path("study").rglob("runs/*.json")]) == 2
+
+
+def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COMLAD_SERVER", raising=False)
+
+    with raises("failed", error=ComladError) as caught:
+        comlad.join(new_model(), device=0)
+
+    assert "COMLAD_SERVER" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("tables", "key"),
+    [
+        ({"coding": {"load": 2}}, "coding"),
+        ({"audit": {}}, "audit"),
+        ({"privacy": {"epsilon": 1.0}}, "privacy"),
+        ({"local": {"steps": 2}}, "local"),
+        ({"attack": {"kind": "label-flip"}}, "attack.kind"),
+        ({"attack": {"kind": "straggler"}}, "attack.kind"),
+        ({"attack": {"kind": "alie"}}, "attack.kind"),
+    ],
+)
+def test_refuses_features_that_need_the_data(tables: dict[str, Any], key: str) -> None:
+    with raises("conflict", key):
+        comlad.run(
+            experiment(devices={"byzantine": 1}, attack={"kind": "sign-flip"}) | tables,
+            engine="processes",
+            progress=False,
+        )
