@@ -73,13 +73,13 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     if "simulated_seconds" in summary:
         lines.append(f"  time      {summary['simulated_seconds']:,.2f} s, simulated from [network]")
     if "loss" in summary:
-        initial, final = summary["loss"]["initial"], summary["loss"]["final"]
-        end = "not finite" if final is None else f"{final:.6g}"
+        losses = summary["loss"]["initial"], summary["loss"]["final"]
+        initial, end = ("not finite" if loss is None else f"{loss:.6g}" for loss in losses)
         when = f" after {summary['evaluated']} rounds" if "evaluated" in summary else ""
         held_out = summary.get("metrics", {}).get("held_out_loss")
         more = "" if held_out is None else f"; held-out {held_out:.6g}"
-        lines.append(f"  loss      {initial:.6g} -> {end}{when}{more}")
-    else:
+        lines.append(f"  loss      {initial} -> {end}{when}{more}")
+    elif not summary.get("initial"):
         lines.append("  loss      not measured: the server has no test samples")
     metrics = summary.get("metrics", {}) | {
         "accuracy": summary.get("accuracy"),

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import tomli_w
 import training_script
+from breaking_link import breaking_link
 from cluster import (
     PATIENCE_S,
     free_address,
@@ -135,7 +136,7 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("attack", [{"kind": "sign-flip", "factor": -10.0}, {"kind": "alie"}])
+@pytest.mark.parametrize("attack", [{"kind": "sign-flip", "factor": -10.0}, {"kind": "ipm"}])
 def test_withstands_an_attacker_with_a_robust_aggregator(attack: dict[str, Any]) -> None:
     problem = {"evaluate": f"{SCRIPT}:evaluate"}
     tables = experiment(count=5, devices={"byzantine": 1}, attack=attack, problem=problem)
@@ -218,23 +219,27 @@ def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> N
 
 @pytest.mark.long
 def test_a_script_that_blocks_after_quick_rounds_keeps_reconnecting(tmp_path: Path) -> None:
-    tables, address = experiment(count=1), free_address()
-    with site(address, 0, "wait:0:2") as script:
-        with serving(tables, tmp_path, "--checkpoint-every=1", listen=address):
+    with (
+        serving(experiment(count=1), tmp_path) as server,
+        breaking_link(server.address, {}) as link,
+    ):
+        with site(link.address, 0, "wait:0:2") as script:
             wait_for_script(0)
-        with serving(tables, tmp_path, "--resume", "--log-level=info", listen=address) as server:
-            wait_until(lambda: any(x["event"] == "joined" for x in server.events()), "the device")
+            link.break_now()
+            assert script.stderr is not None
+            assert any("reconnected; continuing" in line for line in script.stderr)
             Path("continue").touch()
-            server.finish()
-        assert_succeed(script)
+            assert_succeed(script)
+        server.finish()
+
+    assert_close(load_file(server.out / "model.safetensors"), fedavg_by_hand(1, 4))
 
 
 @pytest.mark.long
-def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path) -> None:
-    assert run_comlad("keys", "--devices", 3, "--out", "keys").returncode == 0
+def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path, keys: Path) -> None:
     tables = experiment(rounds=1, problem={"weights": "equal"})
-    with serving(tables, tmp_path, keys=tmp_path / "keys") as server:
-        variables = {**os.environ, "COMLAD_SERVER": server.address, "COMLAD_KEYS": "keys"}
+    with serving(tables, tmp_path, keys=keys) as server:
+        variables = {**os.environ, "COMLAD_SERVER": server.address, "COMLAD_KEYS": str(keys)}
         attack = [sys.executable, "-m", "comlad_device.byzantine", "--attack", "sign-flip"]
         commands = [[], [], [*attack, "--set", "factor=-1", "--"]]
         sites = [
@@ -277,7 +282,7 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
     tables = experiment(problem={"evaluate": f"{SCRIPT}:evaluate"})
     tables["devices"]["command"] = ["python", "train.py"]
     Path("scripts.toml").write_text(tomli_w.dumps(tables))
-    Path("study.toml").write_text('experiment = "scripts.toml"\nseeds = 1\n')
+    Path("study.toml").write_text('experiment.from = "scripts.toml"\nseeds = 1\n')
     before = run_comlad("study", "study.toml", "--out", "study")
     script.write_text(script.read_text().replace("range(5)", "range(1)"))
 

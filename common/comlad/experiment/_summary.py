@@ -30,8 +30,10 @@ def summarize(
     experiment = run.experiment
     result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
     result |= metrics_to_json(totals.metrics) | {"initial": metrics_to_json(initial)}
+    if "loss" in initial:  # a user's evaluation function need not return one
+        final = (totals.metrics or initial).get("loss")
+        result["loss"] = {"initial": initial["loss"], "final": final}
     if initial:
-        result["loss"] = {"initial": initial["loss"], "final": (totals.metrics or initial)["loss"]}
         if totals.evaluated < state.round:  # the run ended between two evaluations
             result["evaluated"] = totals.evaluated
         elif state.round >= experiment.rounds or totals.stopped_early:

@@ -1,0 +1,64 @@
+"""The script and the experiment of docs/own-loop.md, compared with FedAvg by hand."""
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from cluster import run_comlad, summary_in
+
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
+torch = pytest.importorskip("torch")
+
+PAGE = next(Path(__file__).parents[2].glob("docs/**/own-loop.md")).read_text()
+SCRIPT, EXPERIMENT, COMMANDS = re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)[:3]
+
+
+def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
+    """Run the script's loop for five sites, each with its own model and random numbers."""
+    from torch.utils.data import DataLoader, TensorDataset
+
+    sites: list[dict[str, Any]] = [{} for _ in range(5)]
+    for site in sites:
+        exec(SCRIPT[: SCRIPT.index('if "--initial"')], site)
+        site["rng"] = torch.get_rng_state()
+    for _ in range(rounds):
+        for device, site in enumerate(sites):
+            torch.set_rng_state(site["rng"])
+            data = TensorDataset(site["images"][device:1500:5], site["labels"][device:1500:5])
+            for batch, targets in DataLoader(data, batch_size=30, shuffle=True):
+                site["optimizer"].zero_grad()
+                torch.nn.functional.cross_entropy(site["model"](batch), targets).backward()
+                site["optimizer"].step()
+            site["rng"] = torch.get_rng_state()
+        states = [site["model"].state_dict() for site in sites]
+        mean = {x: torch.stack([each[x].double() for each in states]).mean(0) for x in states[0]}
+        for site in sites:
+            site["model"].load_state_dict(mean)
+    return mean, float(sites[0]["evaluate"]()["accuracy"])
+
+
+def test_matches_fedavg_by_hand_and_withstands_the_attacker(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "digits.toml").write_text(EXPERIMENT)
+    initial, run = (shlex.split(line)[1:] for line in COMMANDS.splitlines())
+    changes = "rounds=3", "devices.byzantine=0", "devices.tolerate=0", "aggregator={kind='mean'}"
+    honest = ["--out=honest", "--engine=inprocess", *(f"--set={each}" for each in changes)]
+
+    subprocess.run([sys.executable, *initial], cwd=tmp_path, check=True)
+    runs = [run_comlad(*words, cwd=tmp_path) for words in (run, ["run", "digits.toml", *honest])]
+
+    assert [each.returncode for each in runs] == [0, 0], [each.stderr for each in runs]
+    saved = load_file(tmp_path / "honest/model.safetensors")
+    for name, expected in fedavg_by_hand(3)[0].items():
+        np.testing.assert_allclose(saved[name], expected, atol=1e-5, err_msg=name)
+    attacked = summary_in(tmp_path / "out/digits")["sites"]["metrics"]["accuracy"]
+    reference = fedavg_by_hand(20)[1]
+    print(f"accuracy: {attacked:.3f} under attack, {reference:.3f} with FedAvg and no attacker")
+    assert attacked >= reference - 0.03 > 0.85
