@@ -20,7 +20,7 @@ from comlad.compression import (
     matches_its_bytes,
     preserved_structure,
 )
-from comlad.config import error_context, require
+from comlad.config import error_context, require, unknown
 from comlad.datasets import (
     without_copies,
 )
@@ -36,6 +36,7 @@ from comlad.problems import (
     Pretrained,
 )
 from comlad.rng import Stream, run_generator
+from comlad.runs import SITE_PREFIX
 from comlad.steps import DependsOnRounds
 
 
@@ -101,7 +102,18 @@ def prepare(experiment: Experiment) -> Prepared:
     prepared = Prepared(experiment, data, objective, evaluated)
     prepared.check_features()
     prepared.initial_buffers()  # fails before any file is written if `start_from` lacks them
+    _check_monitored(prepared)
     return prepared
+
+
+def _check_monitored(prepared: Prepared) -> None:
+    """Raise ConfigError if [evaluation] selects models by a metric that the server lacks."""
+    name = prepared.evaluation.monitored
+    if name and not name.startswith(SITE_PREFIX):
+        metrics = prepared.evaluate(prepared.initial_model(), buffers=prepared.initial_buffers())
+        if name not in metrics:
+            with error_context("[evaluation]"):
+                raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
 
 
 def _compression_bounds(

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from comlad.config import error_context, unknown
 from comlad.engine import (
     Cohort,
     DeviceStates,
@@ -34,7 +33,6 @@ from comlad.errors import RoundError
 from comlad.estimators import StateVectors, Vector
 from comlad.method import Method
 from comlad.runs import (
-    SITE_PREFIX,
     ByteCount,
     Estimates,
     Evaluation,
@@ -204,10 +202,6 @@ class Session:
         self._selection = Selection(job.evaluation).restored(saved.get("selection"))
         if snapshot is None:
             self._select_initial()
-        name = job.evaluation.monitored
-        if name and not name.startswith(SITE_PREFIX) and name not in self._initial:
-            with error_context("[evaluation]"):
-                raise unknown("metric", name, [*self._initial, f"{SITE_PREFIX}NAME"])
         self.is_resumable = True  # false once the model has diverged
         # After the last round in the totals, and after the last round that has a record.
         self._recorded = self._latest = self._capture(self.state)

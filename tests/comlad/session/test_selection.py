@@ -11,7 +11,6 @@ from samples import small
 from comlad.engine import ServerState
 from comlad.errors import ConfigError
 from comlad.runs import Evaluation, SiteEvaluation
-from comlad.session import Session
 from comlad.session._selection import Selection
 
 MODEL = np.zeros(1)
@@ -75,4 +74,4 @@ def test_refuses_invalid_settings(table: dict[str, Any], key: str) -> None:
 
 def test_refuses_a_metric_that_the_server_lacks() -> None:
     with raises("unknown-name"):
-        Session(small(evaluation={"maximize": "accuracy"}))
+        small(evaluation={"maximize": "accuracy"})
