@@ -73,7 +73,10 @@ class Figure {
       const curve = this.metric in view.site_curve ? view.site_curve : view.curve;
       return [(curve[axis] ?? []).map((x) => x / AXES[axis].unit), curve[this.metric] ?? []];
     });
-    const heldOut = ids.length === 1 && this.metric === 'loss' && views.get(ids[0]).curve.held_out_loss;
+    const { curve, experiment } = views.get(ids[0]) ?? {};
+    // If the devices keep the training data, the server's loss is already that of its test samples.
+    const isTrainingLoss = this.metric === 'loss' && experiment?.problem?.data !== 'devices';
+    const heldOut = ids.length === 1 && isTrainingLoss && curve.held_out_loss;
     if (heldOut) this.tables.push([this.tables[0][0], heldOut]);
     this.labels = heldOut ? ['training', 'held-out (dashed)'] : ids.map((_, i) => letter(i));
     this.root.hidden = !this.tables.some(([xs]) => xs.length);
