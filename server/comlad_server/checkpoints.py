@@ -26,6 +26,7 @@ from comlad.problems import Data
 from comlad.process.signals import POSTPONE_EXIT
 from comlad.runs import ByteCount, Totals
 from comlad.session import Snapshot
+from comlad.steps import ENDED_SCHEDULE
 from comlad_server.audit_files import added_rounds
 from comlad_server.checkpoint_files import (
     checkpoint_path,
@@ -262,6 +263,8 @@ def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> N
                 "the privacy guarantee depends on the number of rounds, so start a new run with "
                 "start_from instead"
             )
+        if key == "[step] cosine" and old:
+            hint = f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
         was, now = ("unset" if value is None else repr(value) for value in (old, new))
         raise ConfigError(
             f"was written with {key} = {was}, but it is now {now}; {hint}",

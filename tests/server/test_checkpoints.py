@@ -175,7 +175,9 @@ class TestUnsuitableCheckpoint:
         message = error_of(tmp_path, prepared=small("rounds=40", "step.cosine=true"))
 
         assert "[step] cosine = 20" in message
-        assert find(tmp_path, prepared=small("rounds=40", "step.cosine=20"))
+        assert "--start-from" in message
+        with raises("conflict", "step.cosine"):  # the added rounds would have a rate of 0
+            small("rounds=40", "step.cosine=20")
 
     def test_of_other_data_is_rejected(self, tmp_path: Path) -> None:
         save(tmp_path, 2)

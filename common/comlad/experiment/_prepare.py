@@ -76,7 +76,8 @@ def prepare(experiment: Experiment) -> Prepared:
     estimator = experiment.estimator.resolved(_compression_bounds(compressor, width, share))
     step = experiment.step
     if isinstance(step, DependsOnRounds):
-        step = step.resolved(experiment.rounds)
+        with error_context("[step]"):
+            step = step.resolved(experiment.rounds)
     evaluation = experiment.evaluation.resolved(objective)
     distinct = without_copies(shown)  # the loss counts each sample once
     whole = objective if distinct is shown else problem.objective(distinct)

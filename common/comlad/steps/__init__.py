@@ -1,11 +1,21 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps."""
 
 from comlad.config import Registry
-from comlad.steps._base import blocks
+from comlad.steps._base import ENDED_SCHEDULE, blocks
 from comlad.steps._local_optimizers import Optimizer
 from comlad.steps._protocol import DependsOnRounds, Step, StepState
 from comlad.steps._server_optimizers import Adam, Sgd
 
-__all__ = ["STEPS", "Adam", "DependsOnRounds", "Optimizer", "Sgd", "Step", "StepState", "blocks"]
+__all__ = [
+    "ENDED_SCHEDULE",
+    "STEPS",
+    "Adam",
+    "DependsOnRounds",
+    "Optimizer",
+    "Sgd",
+    "Step",
+    "StepState",
+    "blocks",
+]
 
 STEPS: Registry[Step] = Registry("steps", Step, {"adam": Adam, "sgd": Sgd})

@@ -9,6 +9,10 @@ from comlad.config import require
 
 # The number of coordinates that a step updates at a time, so that temporaries stay in the cache.
 _BLOCK = 2**15
+ENDED_SCHEDULE = (
+    "the learning rate is 0 once a cosine schedule ends; to train a finished run's model for "
+    "longer, start a new run with cosine = true, --start-from RUN_DIRECTORY and a different --out"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +25,7 @@ class ScheduledStep:
         milestones: Step decay: the rounds at which the learning rate is multiplied by `factor`.
         factor: The multiplier at each milestone.
         cosine: The number of rounds T of cosine decay, γ_t = γ (1 + cos(πt/T)) / 2; true means the
-            whole run.
+            whole run. It must not be less than `rounds`.
         warmup: The number of rounds in which γ_t rises linearly from γ / warmup to γ.
     """
 
@@ -43,7 +47,12 @@ class ScheduledStep:
         require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
 
     def resolved(self, rounds: int) -> Self:
-        return replace(self, cosine=rounds) if self.cosine is True else self
+        if self.cosine is True:
+            return replace(self, cosine=rounds)
+        requirement, hint = f"must be at least rounds ({rounds})", ENDED_SCHEDULE
+        valid = not 0 < self.cosine < rounds
+        require(valid, "cosine", self.cosine, requirement, hint, code="conflict")
+        return self
 
     def rate(self, round: int) -> float:
         """γ_t."""

@@ -30,7 +30,7 @@ def test_has_the_learning_rate_of_each_round(
 
 def test_ends_the_cosine_with_the_run() -> None:
     assert Sgd(0.1, cosine=True).resolved(300) == Sgd(0.1, cosine=300)
-    assert Sgd(0.1, cosine=200).resolved(300) == Sgd(0.1, cosine=200)
+    assert Sgd(0.1, cosine=400).resolved(300) == Sgd(0.1, cosine=400)
     assert Sgd(0.1).resolved(300) == Sgd(0.1)
 
 
