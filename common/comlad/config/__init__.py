@@ -10,6 +10,7 @@ from comlad.config._checks import (
     unreadable,
 )
 from comlad.config._fields import read_fields, write_fields
+from comlad.config._imports import import_root
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
     SERVER,
@@ -49,6 +50,7 @@ __all__ = [
     "check_address",
     "error_context",
     "has_shortcut",
+    "import_root",
     "invalid",
     "is_loopback",
     "is_reference",

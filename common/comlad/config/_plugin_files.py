@@ -5,13 +5,15 @@ function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_re
 local experiment files and options. `load_announced_references` handles the files that a server
 announces by name and SHA-256, and searches only the --code directories. Lookups never execute a
 file, so a network message cannot make a process run code that its user did not provide.
+
+A file's identity includes the local files that it imports; see `_imports.py`.
 """
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import is_dataclass
 from hashlib import sha256
-from importlib import invalidate_caches
+from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
 from inspect import getmodule
@@ -23,10 +25,12 @@ from types import ModuleType
 from typing import Any
 
 from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, read_file, require
+from comlad.config._imports import import_root, source_digests
 from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
-_modules: dict[Path, tuple[bytes, ModuleType]] = {}  # the latest version of each file, with digest
+# The latest version of each file, with its `source_digests`.
+_modules: dict[Path, tuple[dict[str, bytes], ModuleType]] = {}
 _loaded: dict[str, Callable[..., Any]] = {}  # by reference, with an absolute path
 _references: dict[type[Any], str] = {}
 
@@ -76,28 +80,22 @@ def reference_of(component: object) -> str | None:
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
-    """The SHA-256 of each referenced Python file, as it was when it was loaded."""
-    digests = {}
-
-    def add(key: str, reference: str) -> str:
-        path = Path(_split(key, reference)[0])
-        if path not in _modules:
-            raise _not_loaded(key, reference)
-        digests[path] = _modules[path][0]
-        return reference
-
-    _replace_references(tables, add)
-    return digests
+    """The SHA-256 of each referenced Python file and its local imports, as they were loaded."""
+    return {root / name: digest for root, name, digest in _sources(tables)}
 
 
 def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
-    """Strip directories from references, for devices; also return the digests by file name."""
+    """Make references relative to their `import_root`; also return the digests by file name."""
     digests: dict[str, bytes] = {}
-    for path, digest in referenced_files(tables).items():
-        if digests.setdefault(path.name, digest) != digest:
-            message = f"two plug-in files are named {path.name}, so devices cannot tell them apart"
-            raise ConfigError(f"{message}; rename {path}", code="conflict")
-    return _replace_references(tables, lambda _, reference: PurePath(reference).name), digests
+    for root, name, digest in _sources(tables):
+        if digests.setdefault(name, digest) != digest:
+            message = f"two plug-in files are named {name}, so devices cannot tell them apart"
+            raise ConfigError(f"{message}; rename {root / name}", code="conflict")
+
+    def relative(key: str, reference: str) -> str:
+        return str(Path(reference).relative_to(import_root(Path(_split(key, reference)[0]))))
+
+    return _replace_references(tables, relative), digests
 
 
 def load_announced_references(
@@ -107,10 +105,33 @@ def load_announced_references(
 
     def load(key: str, reference: str) -> str:
         file, name = _split(key, reference)
-        require(file == PurePath(file).name, key, reference, "must not include a directory")
-        return _load(key, _find(file, digests.get(file), directories), name)
+        is_inside = not file.startswith("/") and ".." not in PurePath(file).parts
+        require(is_inside, key, reference, "must be inside a --code directory")
+        path = _find(file, digests.get(file), directories).resolve()
+        # Follow this host's imports, so that a server cannot probe for unrelated files.
+        for other, digest in source_digests(path).items():
+            if (imported := import_root(path) / other) != path and digests.get(other) != digest:
+                message = f"{imported}, which {file} imports, differs from the server's file"
+                fix = "copy the server's version there"
+                raise ConfigError(f"{message}; {fix}", key="--code", code="mismatch")
+        return _load(key, path, name)
 
     return _replace_references(tables, load)
+
+
+def _sources(tables: Any) -> list[tuple[Path, str, bytes]]:
+    """The import root, relative name and digest of all files behind the references."""
+    sources: list[tuple[Path, str, bytes]] = []
+
+    def add(key: str, reference: str) -> str:
+        path = Path(_split(key, reference)[0])
+        if path not in _modules:
+            raise _not_loaded(key, reference)
+        sources.extend((import_root(path), *source) for source in _modules[path][0].items())
+        return reference
+
+    _replace_references(tables, add)
+    return sources
 
 
 def _not_loaded(key: str, reference: str) -> ConfigError:
@@ -142,6 +163,8 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
     """Find the file with this name and digest in the directories."""
     # Path.is_file would raise OSError for a name that is too long.
     found = [path for directory in directories if isfile(path := directory / file)]
+    # A file in a subdirectory must belong to a package that the directory contains.
+    found = [path for path in found if import_root(path) in directories or "/" not in file]
     for path in found:
         if sha256(read_file(path)).digest() == digest:
             return path
@@ -188,45 +211,68 @@ def _is_component(value: object) -> bool:
 
 def _execute(path: Path) -> ModuleType:
     """Execute a file as a module, unless the same content is already loaded."""
-    text = read_file(path)
-    digest = sha256(text).digest()
-    if path in _modules and _modules[path][0] == digest:
+    root, digests = import_root(path), source_digests(path)
+    if path in _modules and _modules[path][0] == digests:
         return _modules[path][1]
-    if str(path.parent) not in sys.path:
-        sys.path.append(str(path.parent))  # for sibling modules and spawned processes
-    module, imported = _new_module(path), set(sys.modules)
-    sys.modules[module.__name__] = module  # dataclasses and pickle look it up by name
+    _forget_edited(path, {root / name: digest for name, digest in digests.items()})
+    # For imported files and spawned processes.
+    sys.path += [x for x in dict.fromkeys(map(str, (root, path.parent))) if x not in sys.path]
+    invalidate_caches()  # the file may be newer than Python's cached directory listing
     try:
-        exec(compile(text, str(path), "exec"), vars(module))
+        module = _run(path, root)
     except (Exception, SystemExit) as error:
-        del sys.modules[module.__name__]
         if isinstance(error, ModuleNotFoundError) and error.name == "torch":
             raise ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed") from error
         message = f"{path} cannot be loaded: {_describe_failure(error, path)}"
+        if "relative import" in message:
+            message += "; add an __init__.py to each directory of its package"
         raise ConfigError(message, code="unreadable") from error
-    # Do not execute an imported sibling twice: pickle would see two versions of its classes.
-    for name in sys.modules.keys() - imported:
-        if isfile(sibling := path.parent / f"{name}.py") and _import_spec(sibling) is not None:
-            _modules[sibling] = sha256(read_file(sibling)).digest(), sys.modules[name]
-    _modules[path] = digest, module
+    _modules[path] = digests, module
     return module
 
 
-def _new_module(path: Path) -> ModuleType:
-    """Create an empty module for a file, under its importable name if it has one."""
-    invalidate_caches()  # the file may be newer than Python's cached directory listing
-    if (spec := _import_spec(path)) is not None:
-        return module_from_spec(spec)
-    # This name cannot shadow a real module, and it explains the fix in pickle's error message.
-    module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
-    module.__file__ = str(path)
-    return module
+def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
+    """Remove modules from Python's cache if they may be older than their files."""
+    known = {import_root(x) / name: y for x in _modules for name, y in _modules[x][0].items()}
+    is_edited = any(known.get(file, digest) != digest for file, digest in files.items())
+    stale = {*map(str, files if is_edited else {path} - known.keys())}
+    for name, module in list(sys.modules.items()):
+        if (
+            name != "__main__"
+            and type(module) is ModuleType
+            and vars(module).get("__file__") in stale
+        ):
+            del sys.modules[name]
 
 
-def _import_spec(path: Path) -> ModuleSpec | None:
-    """The spec with which `import NAME` would load the file NAME.py; None if it would not."""
+def _run(path: Path, root: Path) -> ModuleType:
+    """Execute a file, under its importable name if it has one."""
+    parts = path.relative_to(root).with_suffix("").parts
+    if path.parent != root:
+        if _import_spec(parts[0], root / parts[0] / "__init__.py") is None:
+            raise ImportError(f"a different package is also named {parts[0]}; rename one of them")
+        return import_module(".".join(parts).removesuffix(".__init__"))
+    if (spec := _import_spec(path.stem, path)) is None:
+        # This name cannot shadow a real module, and it explains the fix in pickle's error message.
+        module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
+        module.__file__ = str(path)
+    elif path.stem in sys.modules:  # pickle would see two versions of its classes
+        return sys.modules[path.stem]
+    else:
+        module = module_from_spec(spec)
+    sys.modules[module.__name__] = module  # dataclasses and pickle look it up by name
     try:
-        spec = None if "." in path.stem else find_spec(path.stem)
+        exec(compile(read_file(path), str(path), "exec"), vars(module))
+    except BaseException:
+        del sys.modules[module.__name__]
+        raise
+    return module
+
+
+def _import_spec(name: str, path: Path) -> ModuleSpec | None:
+    """The spec with which `import NAME` would load this file; None if it would not."""
+    try:
+        spec = None if "." in name else find_spec(name)
     except ValueError:  # a module with that name exists but has no file
         return None
     return spec if spec and spec.origin and Path(spec.origin).resolve() == path else None

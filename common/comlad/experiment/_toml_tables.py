@@ -18,6 +18,7 @@ from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain
 from comlad.config import (
     Registry,
     error_context,
+    import_root,
     invalid,
     load_references,
     parse_assignment,
@@ -221,7 +222,7 @@ def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
 
 
 def python_files(experiment: Experiment) -> dict[Path, bytes]:
-    """The SHA-256 of each Python file that an experiment references."""
+    """The SHA-256 of each Python file that an experiment references or imports locally."""
     tables = write_experiment(experiment)
     del tables["name"]  # the only string that may end in ".py" without being a reference
     return referenced_files(tables)
@@ -230,7 +231,7 @@ def python_files(experiment: Experiment) -> dict[Path, bytes]:
 def code_directories(experiment: Experiment) -> list[Path]:
     """The --code directories for local devices, which contain the Python files and models."""
     models = experiment.problem.directories if isinstance(experiment.problem, Pretrained) else []
-    return sorted({path.parent for path in (*python_files(experiment), *models)})
+    return sorted({*map(import_root, python_files(experiment)), *(path.parent for path in models)})
 
 
 def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Experiment:

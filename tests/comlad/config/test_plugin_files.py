@@ -2,7 +2,7 @@
 
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from pathlib import Path
 
@@ -197,6 +197,56 @@ class TestFromAServer:
             with raises("missing", "--code") as caught:
                 load_announced_references(table, {}, directories)
             assert file in str(caught.value)
+
+
+class TestImports:
+    @pytest.fixture
+    def package(self, tmp_path: Path) -> Iterator[Path]:
+        """A model in a package, in the directories server and site."""
+        files = {
+            "zoo/__init__.py": "",
+            "zoo/nets/__init__.py": "",
+            "zoo/nets/net.py": "from ..layers import A\ndef f():\n import zoo_b as b;return A+b.B",
+            "zoo/layers.py": "from zoo import sizes\nA = sizes.A",
+            "zoo/sizes.py": "A = 1",
+            "zoo/unused.py": "",
+            "zoo_b.py": "B = 10",
+        }
+        for name, text in files.items():
+            for host in ("server", "site"):
+                (tmp_path / host / name).parent.mkdir(parents=True, exist_ok=True)
+                (tmp_path / host / name).write_text(text)
+        before = sys.path.copy()
+        yield tmp_path / "server"
+        sys.path[:] = before
+        for name in [name for name in sys.modules if name.startswith("zoo")]:
+            del sys.modules[name]
+
+    def test_loads_a_file_in_a_package_again_after_an_edit(self, package: Path) -> None:
+        table = load_references({"model": "zoo/nets/net.py:f"}, package)
+        assert loaded_function(table["model"])() == 11
+
+        (package / "zoo/sizes.py").write_text("A = 200")
+
+        assert loaded_function(load_references(table)["model"])() == 210
+
+    @pytest.mark.parametrize("file", ["zoo/sizes.py", "zoo/__init__.py", "zoo_b.py"])
+    def test_refuses_a_different_import(self, package: Path, file: str) -> None:
+        sent, digests = without_directories(load_references({"m": "zoo/nets/net.py:f"}, package))
+        (site := package.with_name("site")).joinpath(file).write_text("raise AssertionError")
+
+        with raises("mismatch", "--code") as caught:
+            load_announced_references(sent, digests, [site])
+
+        assert str(site / file) in str(caught.value)
+        assert "zoo/unused.py" not in digests
+        assert load_announced_references(sent, digests, [package])
+
+    def test_refuses_a_package_that_another_one_hides(self, package: Path) -> None:
+        load_references({"m": "zoo/nets/net.py:f"}, package)
+
+        with raises("unreadable"):
+            load_references({"m": "zoo/nets/net.py:f"}, package.with_name("site"))
 
 
 def test_never_runs_a_file_when_a_name_is_looked_up(write: Write) -> None:
