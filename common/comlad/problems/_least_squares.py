@@ -82,8 +82,10 @@ class LeastSquaresObjective(LinearModelObjective):
         return products
 
     def loss(self, model: Floats) -> float:
-        residuals = self.features @ model - self.labels
-        return float((residuals**2).mean() / 2)
+        return self._mean_loss(self.features @ model, self.labels)
+
+    def _mean_loss(self, products: Floats, labels: Floats) -> float:
+        return float(((products - labels) ** 2).mean() / 2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +126,7 @@ class RidgeRegression(SampleData):
         return RidgeObjective(data, self.regularization)
 
 
-class RidgeObjective(RegularizedObjective, LeastSquaresObjective):
+class RidgeObjective(LeastSquaresObjective, RegularizedObjective):
     """f_k(x) = s_k Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2."""
 
     def loss(self, model: Floats) -> float:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from comlad.datasets import Data
 from comlad.problems._protocol import Floats, Indices
-from comlad.problems._scores import scores
+from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import SampleObjective, check_shapes
 
 # The number of columns to multiply at once.
@@ -114,8 +114,14 @@ class RegularizedObjective(LinearModelObjective):
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         metrics = {"loss": self.loss(model)}
         if test := self.held_out:
-            metrics |= scores(self.outputs(model, test["features"]), test["labels"], self._encoding)
+            outputs, labels = self.outputs(model, test["features"]), test["labels"]
+            metrics[HELD_OUT_LOSS] = self._mean_loss(outputs[:, -1], labels.astype(np.float64))
+            metrics |= scores(outputs, labels, self._encoding)
         return metrics
+
+    @abstractmethod
+    def _mean_loss(self, products: Floats, labels: Floats) -> float:
+        """The mean loss of samples with these <x, z>, without the penalty."""
 
 
 def row_products(rows: Floats, model: Floats) -> Floats:

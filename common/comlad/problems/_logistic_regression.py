@@ -125,14 +125,15 @@ class LogisticObjective(RegularizedObjective):
         return self._weighted(derivatives, labels)
 
     def loss(self, model: Floats) -> float:
-        margins = self.labels * (self.features @ model)
         if self.is_convex:
             regularizer = float(model @ model) / 2
         else:
             ratios = model / np.hypot(1, model)  # x/√(1 + x²), since x² could overflow
             regularizer = float(ratios @ ratios)
-        losses = self._weighted(np.logaddexp(0, -margins), self.labels)
-        return float(losses.mean()) + self._weight * regularizer
+        return self._mean_loss(self.features @ model, self.labels) + self._weight * regularizer
+
+    def _mean_loss(self, products: Floats, labels: Floats) -> float:
+        return float(self._weighted(np.logaddexp(0, -labels * products), labels).mean())
 
     def outputs(self, model: Floats, features: NDArray[Any]) -> Floats:
         """The logits 0 and <x, z>; the first is slightly negative, so that a tie predicts y = 1."""

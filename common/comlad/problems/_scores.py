@@ -9,6 +9,9 @@ from numpy.typing import NDArray
 from comlad.datasets import Encoding
 from comlad.problems._protocol import Indices
 
+# The name of the mean loss on the held-out samples, which excludes any regularizer.
+HELD_OUT_LOSS = "held_out_loss"
+
 
 def scores(
     outputs: NDArray[Any], labels: NDArray[Any], encoding: Encoding | None = None
@@ -21,16 +24,13 @@ def scores(
         encoding: Provides the scale of regression targets.
 
     Returns:
-        For classes, "accuracy" and "balanced_accuracy" (the mean recall of the classes that occur).
+        For classes, "accuracy", "balanced_accuracy" (the mean recall), "f1" and, if at least two
+        classes occur, "auc" (the area under the ROC curve). With K = 2 the last two are those of
+        class 1; otherwise they are one-vs-rest means. All means are over the classes that occur.
         For a regression, "rmse" in the original unit and, unless the labels are constant, "r2".
     """
     if labels.dtype.kind != "f":
-        correct, counts = _correct_by_class(outputs, labels)
-        occurs = counts > 0
-        return {
-            "accuracy": float(correct.sum() / len(labels)),
-            "balanced_accuracy": float((correct[occurs] / counts[occurs]).mean()),
-        }
+        return _class_scores(outputs, np.maximum(labels, 0))
     labels = labels.astype(np.float64)
     error = ((outputs[:, 0] - labels) ** 2).mean()
     unit = encoding.label_scale.deviations[0] if encoding and encoding.label_scale else 1
@@ -44,6 +44,35 @@ def recalls(
     """The recall of each class that occurs, by class name."""
     correct, counts = _correct_by_class(outputs, labels)
     return {classes[k]: float(correct[k] / counts[k]) for k in np.flatnonzero(counts).tolist()}
+
+
+def _class_scores(logits: NDArray[Any], labels: Indices) -> dict[str, float]:
+    correct, counts = _correct_by_class(logits, labels)
+    predicted = np.bincount(logits.argmax(axis=1), minlength=len(counts))
+    present = np.flatnonzero(counts)
+    scored = [1] if len(counts) == 2 else present.tolist()
+    metrics = {
+        "accuracy": float(correct.sum() / len(labels)),
+        "balanced_accuracy": float((correct[present] / counts[present]).mean()),
+        "f1": float((2 * correct / np.maximum(counts + predicted, 1))[scored].mean()),
+    }
+    if len(present) > 1:
+        columns = logits.T.astype(np.float64, order="C")
+        columns -= columns.max(axis=0)
+        columns -= np.log(np.exp(columns).sum(axis=0))
+        if len(columns) == 2:  # unlike probabilities, log-odds do not saturate
+            columns -= columns[0]
+        metrics["auc"] = float(np.mean([_auc(columns[k], labels == k) for k in scored]))
+    return metrics
+
+
+def _auc(values: NDArray[Any], is_positive: NDArray[np.bool_]) -> float:
+    """The probability that a positive sample outranks a negative one; a tie counts as 1/2."""
+    if np.isnan(values).any():
+        return np.nan
+    positive, negative = values[is_positive], np.sort(values[~is_positive])
+    below = negative.searchsorted(positive, "left") + negative.searchsorted(positive, "right")
+    return float(below.mean() / 2 / len(negative))
 
 
 def _correct_by_class(outputs: NDArray[Any], labels: NDArray[Any]) -> tuple[Indices, Indices]:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.datasets import Arrays, Data, SampleData
 from comlad.problems._linear_models import LinearModelObjective, float_features
 from comlad.problems._protocol import Floats, Indices
-from comlad.problems._scores import scores
+from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import class_count, class_weights
 
 
@@ -68,16 +68,19 @@ class SoftmaxObjective(LinearModelObjective):
         return self._with_labels(self.classes - 1 - self.labels)
 
     def loss(self, model: Floats) -> float:
-        log_probabilities = _log_softmax(self.features @ model.reshape(self._shape))
-        losses = -log_probabilities[np.arange(len(self.labels)), self.labels]
+        return self._mean_loss(self.features @ model.reshape(self._shape), self.labels)
+
+    def _mean_loss(self, logits: Floats, labels: NDArray[Any]) -> float:
+        losses = -_log_softmax(logits)[np.arange(len(labels)), labels]
         if self._class_weights is not None:
-            losses *= self._class_weights[self.labels]
+            losses *= self._class_weights[labels]
         return float(losses.mean())
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         metrics = {"loss": self.loss(model)}
         if self._test is not None:
-            metrics |= scores(self._test @ model.reshape(self._shape), self.held_out["labels"])
+            logits, labels = self._test @ model.reshape(self._shape), self.held_out["labels"]
+            metrics |= {HELD_OUT_LOSS: self._mean_loss(logits, labels), **scores(logits, labels)}
         return metrics
 
     def outputs(self, model: Floats, features: NDArray[Any]) -> Floats:
