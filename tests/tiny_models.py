@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 import transformers
-from tokenizers import Tokenizer, models
+from tokenizers import Tokenizer, models, processors
 from torch import nn
 
 LETTERS = string.printable
@@ -25,6 +25,44 @@ def gpt() -> Any:
         vocab_size=len(LETTERS), n_positions=128, bos_token_id=0, eos_token_id=0, **_SIZES
     )
     return transformers.GPT2LMHeadModel(config)
+
+
+def llama() -> Any:
+    config = transformers.LlamaConfig(vocab_size=len(LETTERS), attention_dropout=0.5, **_SIZES)
+    return transformers.LlamaForCausalLM(config)
+
+
+def checkpointed(reentrant: bool = False) -> Any:
+    model = llama()
+    model.activation_checkpointing_enable({"use_reentrant": reentrant})
+    return model
+
+
+def checkpointed_reentrant() -> Any:
+    return checkpointed(reentrant=True)
+
+
+def mamba() -> Any:
+    config = transformers.MambaConfig(vocab_size=len(LETTERS), hidden_size=16, num_hidden_layers=1)
+    return transformers.MambaForCausalLM(config)
+
+
+def mobilenet() -> Any:
+    config = transformers.MobileNetV2Config(depth_multiplier=0.1, finegrained_output=False)
+    model = transformers.MobileNetV2ForImageClassification(config)
+    with torch.no_grad():
+        model(torch.randn(4, 3, 16, 16))  # gives BatchNorm statistics
+    return model
+
+
+def tokenizer(form: str = "$A", template: str | None = None) -> Any:
+    """One token per letter. BOS is ^ and EOS is ~; `form` says which of them a text gets."""
+    letters = Tokenizer(models.BPE({letter: i for i, letter in enumerate(LETTERS)}, []))
+    special = [(x, LETTERS.index(x)) for x in "^~"]
+    letters.post_processor = processors.TemplateProcessing(form, special_tokens=special)
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=letters, bos_token="^", eos_token="~", chat_template=template
+    )
 
 
 def bert() -> Any:
@@ -66,11 +104,10 @@ def save(name: str, directory: Path, dtype: str = "float32") -> str:
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         globals()[name]().to(getattr(torch, dtype)).save_pretrained(directory)
-    if name in ("vit", "resnet"):
+    if name in ("vit", "resnet", "mobilenet"):
         (directory / "preprocessor_config.json").write_text(
             '{"size": 16, "image_mean": [0.2, 0.4, 0.5], "image_std": [0.3, 0.2, 0.4]}'
         )
     else:
-        letters = Tokenizer(models.BPE({letter: i for i, letter in enumerate(LETTERS)}, []))
-        transformers.PreTrainedTokenizerFast(tokenizer_object=letters).save_pretrained(directory)
+        tokenizer().save_pretrained(directory)
     return str(directory)

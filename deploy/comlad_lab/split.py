@@ -1,5 +1,6 @@
 """`comlad split`: split a dataset into one file per device, to simulate federated data."""
 
+import json
 import re
 from collections.abc import Iterable, Mapping
 from io import BytesIO
@@ -10,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import load_references, read_fields, require, unknown, with_assignments
-from comlad.datasets import Arrays, SampleData, read_text
+from comlad.datasets import Arrays, SampleData, is_json_file, read_records, read_text
 from comlad.errors import ConfigError
 from comlad_deploy.files import csv_text, write_file
 
@@ -25,10 +26,10 @@ def split_data(
 ) -> str:
     """Write a held-out file and one file per device, and return a summary line for each.
 
-    Tables become .csv files, text becomes .txt files, and other data becomes .npz files.
+    Tables become .csv files, text becomes .txt, JSON becomes .jsonl, and other data .npz.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
-    if _is_text(Path(data)):
+    if is_json_file(data) or _is_text(Path(data)):
         return _split_text(data, devices, with_assignments({}, assignments), out, overwrite)
     table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(SampleData, {"standardize": False, **table})
@@ -70,7 +71,10 @@ def _split_text(
     for key in keys.keys() - {"held_out"}:
         raise unknown("key", key, ["held_out"])
     fraction = read_fields(SampleData, keys).held_out_fraction
-    lines = "".join(read_text(data)).splitlines(keepends=True)
+    whole = "".join(read_text(data))
+    lines, suffix = whole.splitlines(keepends=True), "txt"
+    if is_json_file(data):
+        lines, suffix = [f"{json.dumps(x)}\n" for x in read_records(data, whole)], "jsonl"
     limit, hint = len(lines) // 2, "each device needs at least two lines of text"
     require(devices <= limit, "--devices", devices, f"must be at most {limit}", hint)
     texts = {"held-out": ""}
@@ -79,8 +83,10 @@ def _split_text(
         count = min(max(round(fraction * len(part)), 1), len(part) - 1)
         texts[f"device-{device}"] = "".join(part[:-count])
         texts["held-out"] += "".join(part[-count:])
-    _write({out / f"{name}.txt": text.encode() for name, text in texts.items()}, overwrite)
-    return "\n".join(f"{out / name}.txt: {len(text):,} characters" for name, text in texts.items())
+    _write({out / f"{name}.{suffix}": text.encode() for name, text in texts.items()}, overwrite)
+    return "\n".join(
+        f"{out / name}.{suffix}: {len(text):,} characters" for name, text in texts.items()
+    )
 
 
 def _write(files: Mapping[Path, bytes], overwrite: bool) -> None:

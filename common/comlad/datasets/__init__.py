@@ -1,5 +1,6 @@
 """Datasets: read samples from files, packages and functions, and split them into subsets."""
 
+from comlad.datasets._chats import is_json_file, read_records
 from comlad.datasets._data import (
     Arrays,
     Data,
@@ -62,6 +63,7 @@ __all__ = [
     "evaluation_data",
     "far_columns",
     "hold_out",
+    "is_json_file",
     "is_on_devices",
     "listed",
     "look_like_regression",
@@ -69,6 +71,7 @@ __all__ = [
     "read_arrays",
     "read_device_samples",
     "read_new_samples",
+    "read_records",
     "read_samples",
     "read_test_samples",
     "read_text",

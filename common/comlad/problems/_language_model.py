@@ -3,12 +3,10 @@
 # Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
 # mypy: disable-error-code="misc"
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.config import DEVICE_ID, is_reference, require
 from comlad.datasets import (
@@ -39,17 +37,18 @@ class LanguageModel(Pretrained):
             a module. The module takes `input_ids`, `attention_mask` and `labels`, and returns an
             object with `loss` and `logits`. If it has no `labels` parameter, it takes the token ids
             and returns next-token logits.
-        data: A text file; an .npz file with `input_ids` and optionally `attention_mask` and
-            `labels`; or FILE.py:FUNCTION, which returns a dictionary of these arrays. Sequences are
-            split at random, unless the name contains {device}, which selects one source per subset.
-            "devices" means federated data, which never leaves the devices.
+        data: A text file; a .json or .jsonl file of chats, instructions or texts; an .npz file with
+            `input_ids` and optionally `attention_mask` and `labels`; or FILE.py:FUNCTION, which
+            returns a dictionary of these arrays. Sequences are split at random, unless the name
+            contains {device}, which selects one source per subset. "devices" means federated data,
+            which never leaves the devices.
         test: The held-out text, in any form that `data` accepts (default: a fraction of `data`;
             with "devices", the server does not evaluate the model).
         held_out: The fraction of sequences to hold out if there is no `test`. With "devices", each
             reporting device holds out this fraction (default: 0.2).
         tokenizer: A name on the Hub, or a directory (default: `model`).
-        length: The sequence length in tokens. Text is cut into sequences of this length, and
-            pre-tokenized sequences must not be longer.
+        length: The sequence length in tokens. Text is cut into sequences of this length, each with
+            the tokenizer's BOS token if it adds one. Chats and token ids must not be longer.
     """
 
     data: str = "devices"
@@ -77,7 +76,7 @@ class LanguageModel(Pretrained):
         return replace(Pretrained.announced(self), data=self.data if is_on_devices(self) else "")
 
     def read_source(self, source: str) -> Samples:
-        return read_tokens(source, self.length, self._tokenize)
+        return read_tokens(source, self.length, self._tokenizer)
 
     def read_subsets(self, subsets: int) -> Samples:
         if DEVICE_ID in self.data:
@@ -99,11 +98,8 @@ class LanguageModel(Pretrained):
         ids = np.zeros((1, min(self.length, 8)), np.int64)
         return {"features": ids, "labels": ids + 1}
 
-    def accepts_real_labels(self) -> bool:
+    def has_raw_labels(self) -> bool:
         return True
-
-    def classes_of(self, source: str, labels: NDArray[Any]) -> None:
-        return None
 
     def objective(self, data: Data) -> Objective:
         with importing_extra("models"):
@@ -111,7 +107,7 @@ class LanguageModel(Pretrained):
 
             return TokenObjective(data, self, self.length)
 
-    def _tokenize(self, text: str) -> Sequence[int]:
+    def _tokenizer(self) -> Any:
         with importing_extra("models"):
             from comlad.problems._pytorch.huggingface import load_tokenizer
 
@@ -120,5 +116,4 @@ class LanguageModel(Pretrained):
             problem = f"the model {self.model!r} has no tokenizer"
             message = f"{problem}; set tokenizer, or provide token ids as data"
             raise ConfigError(message, key="tokenizer", code="missing")
-        ids: Sequence[int] = tokenizer(text, verbose=False)["input_ids"]
-        return ids
+        return tokenizer
