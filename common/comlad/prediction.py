@@ -50,8 +50,8 @@ class Prediction:
         labels: The predicted classes (integers, booleans or strings), or regression outputs in the
             unit of the training labels; shape (m,).
         probabilities: The softmax of the outputs, shape (m, K); None in a regression.
-        metrics: "accuracy" and "balanced_accuracy", or "r2" and "rmse". Empty unless every sample
-            has a label that the model knows.
+        metrics: "accuracy", "balanced_accuracy", "f1" and "auc", or "r2" and "rmse". Empty unless
+            every sample has a label that the model knows.
         recall: The recall of each class; empty if there are no metrics.
         unscored: The reason why there are no metrics; empty if there are.
     """
@@ -98,7 +98,9 @@ class Model:
         source, found = self._read(samples)
         features = encoding.arranged_features(source, found)
         known, unscored = np.zeros(len(features)), "not every sample has a label"
-        if found.has_labels:
+        if encoding.classes is None and self.problem.has_raw_labels():
+            unscored = "only the custom loss defines how outputs relate to labels"
+        elif found.has_labels:
             try:
                 known, unscored = encoding.arranged_labels(source, found.labels), ""
             except ConfigError as error:  # an unknown label only prevents scoring

@@ -32,7 +32,11 @@ class ClassCounts:
 def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
     """Count the training samples; None if the data has no class labels."""
     train = data.train
-    if not {"labels", "sizes"} <= train.keys() or train["labels"].ndim != 1:
+    if (
+        not {"labels", "sizes"} <= train.keys()
+        or train["labels"].ndim != 1
+        or not train.get("classes", 1)
+    ):
         return None
     classes, codes = np.unique(train["labels"], return_inverse=True)
     if classes.dtype.kind not in "iu" and classes.tolist() != [-1, 1]:

@@ -26,7 +26,8 @@ class Data:
 
     - `sizes` (N,): the number of samples per subset; 0 for subsets that this process lacks;
     - `scales` (N,), optional: the factor s_k of each subset's summed loss in f_k (default: N/m);
-    - `classes` (1,), optional: K, for the labels 0..K−1 (default: the highest label + 1);
+    - `classes` (1,), optional: K, for the labels 0..K−1 (default: the highest label + 1), or 0
+      if the labels are not classes;
     - `class_weights` (K,), optional: the loss weight of each class (default: 1).
 
     Args:
@@ -148,13 +149,13 @@ def describe_data(data: Data, holders: str = "") -> str | None:
     train = without_copies(data).train
     labels, sizes = train["labels"], train["sizes"].astype(np.intp)
     text, each = _count(len(labels), "sample"), _range(sizes, "sample")
-    if _are_classes(labels):
+    if _are_classes(labels) and np.any(train.get("classes", 1)):
         codes = np.unique(labels, return_inverse=True)[1]
         classes = int(codes.max()) + 1
         text += f" of {_count(classes, 'class')}"
         present = np.unique(np.repeat(np.arange(len(sizes)), sizes) * classes + codes)
         each += f", {_range(np.bincount(present // classes, minlength=len(sizes)), 'class')}"
-    elif labels.ndim == 2 and labels.dtype.kind == "i":
+    elif labels.ndim == 2 and train["features"].dtype == np.int64:
         text += f" of up to {labels.shape[1]} tokens"
     if len(sizes) > 1:
         text += f" in {len(sizes)} subsets: {each} each"

@@ -153,7 +153,15 @@ def described_encoding(problem: SampleData) -> Encoding:
     if problem.label_scale:
         label_scale = Scales(*np.array(problem.label_scale)[:, None])
     shape, classes = problem.sample_shape, problem.class_labels
-    return Encoding(problem.label, shape, problem.columns, classes, scales, label_scale)
+    return Encoding(
+        problem.label,
+        shape,
+        problem.columns,
+        classes,
+        scales,
+        label_scale,
+        problem.has_raw_labels(),
+    )
 
 
 def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subsets: int) -> Data:

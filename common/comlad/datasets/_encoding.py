@@ -22,6 +22,9 @@ from comlad.datasets._samples import (
 )
 
 REGRESSION_HINT = 'for a regression, use kind = "ridge-regression", or "torch" with loss = "mse"'
+# The dtypes that cannot be sent to a device, and their replacements.
+_WIDENED = dict.fromkeys(("int8", "int16", "int32", "uint16", "uint32", "uint64"), "int64")
+_WIDENED["float16"] = "float32"
 
 
 class Scales(NamedTuple):
@@ -60,6 +63,7 @@ class Encoding:
         classes: The names of the classes 0 … K−1; None in a regression.
         scales: Standardizes the features; None leaves them unchanged.
         label_scale: Standardizes regression targets; None leaves them unchanged.
+        raw_labels: Without classes, labels keep their values, shape and dtype.
     """
 
     label: str
@@ -68,6 +72,7 @@ class Encoding:
     classes: tuple[str, ...] | None = None
     scales: Scales | None = None
     label_scale: Scales | None = None
+    raw_labels: bool = False
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "Encoding":
@@ -116,6 +121,9 @@ class Encoding:
         problem = "--ledger cannot use LIBSVM files, where one sample can change the feature count"
         check_data(not samples.omits_zeros, source, problem, "conflict")
         features = self.arranged_features(source, samples)
+        if samples.labels.ndim > 1 or (self._keeps(samples.labels) and samples.is_empty is None):
+            samples = self.arranged(source, samples)  # depends only on shapes and dtypes
+            return replace(samples, is_empty=np.zeros(len(features), bool))
         found, inverse = np.unique(samples.labels, return_inverse=True)
         if self.classes is None:
             values = [float(label) if is_number(str(label)) else np.nan for label in found.tolist()]
@@ -167,8 +175,13 @@ class Encoding:
 
     def arranged_labels(self, source: str, labels: Array) -> Array:
         """Convert labels to class indices 0 … K−1, or to floats in a regression."""
-        if labels.ndim > 1:  # one label per token
-            return labels
+        if self._keeps(labels):
+            problem = "labels are booleans; convert them to integers or floats, or set classes"
+            check_data(labels.dtype != bool, source, problem, "wrong-type")
+            return labels.astype(_WIDENED.get(labels.dtype.name, labels.dtype), copy=False)
+        problem = f"labels has shape {labels.shape}; expected one label per sample"
+        fix = 'for several, use kind = "torch" with a custom loss, or comlad.join'
+        check_data(labels.ndim == 1, source, f"{problem}; {fix}", "mismatch")
         if self.classes is None:
             if labels.dtype.kind == "U":
                 first = int(np.argmin([is_number(label) for label in labels]))
@@ -189,6 +202,9 @@ class Encoding:
                 fix = f"to allow it, set [problem] classes = [{every}]"
                 raise data_error(source, f"{problem}; {fix}", "unknown-name")
         return np.array(codes, np.int64)[inverse]
+
+    def _keeps(self, labels: Array) -> bool:
+        return self.raw_labels and self.classes is None and labels.dtype.kind != "U"
 
 
 def class_names(source: str, labels: Array) -> tuple[str, ...]:

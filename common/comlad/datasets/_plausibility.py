@@ -30,7 +30,7 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
             f"{ids}: the values are sorted, distinct integers; remove id columns, because they can "
             "leak the label"
         )
-    if encoding.classes is None:
+    if encoding.classes is None and not encoding.raw_labels:
         names, values = (*names, encoding.label), np.column_stack([values, samples.labels])
     low, high = np.quantile(values, [0.1, 0.9], axis=0, method="nearest")
     is_spread = (high > low) & (values.std(axis=0) > _MAX_SPREAD * (high - low))

@@ -237,7 +237,13 @@ class SampleData:
         samples = self.read_subsets(subsets)
         labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
         classes = self.class_labels or self.classes_of(self.data, labels)
-        encoding = Encoding(self.label, samples.features.shape[1:], samples.columns, classes)
+        encoding = Encoding(
+            self.label,
+            samples.features.shape[1:],
+            samples.columns,
+            classes,
+            raw_labels=self.has_raw_labels(),
+        )
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
         if self.standardizes(encoding.shape):
@@ -268,7 +274,7 @@ class SampleData:
     def class_arrays(self, encoding: Encoding) -> Arrays:
         """The training arrays `classes` and `class_weights`, if they apply."""
         if encoding.classes is None:
-            return {}
+            return {"classes": np.zeros(1, np.int64)} if self.has_raw_labels() else {}
         count, weights = len(encoding.classes), self.class_weights
         arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
         if isinstance(weights, tuple):
@@ -278,8 +284,9 @@ class SampleData:
         return arrays
 
     def classes_of(self, source: str, labels: Array) -> tuple[str, ...] | None:
-        """The sorted classes that occur in a source; None in a regression."""
-        return None if self.is_regression() else class_names(source, labels)
+        """The sorted classes that occur in a source; None if its labels are not classes."""
+        is_raw = self.has_raw_labels() and labels.dtype.kind != "U"
+        return None if is_raw or self.is_regression() else class_names(source, labels)
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
         """Apply problem-specific preprocessing to `features` and `labels`."""
@@ -297,7 +304,11 @@ class SampleData:
 
     def accepts_real_labels(self) -> bool:
         """Return True if labels may be real numbers."""
-        return self.is_regression()
+        return self.is_regression() or self.has_raw_labels()
+
+    def has_raw_labels(self) -> bool:
+        """Return True if numeric labels are used as they are, unless the key `classes` is set."""
+        return False
 
     def read(self) -> Samples:
         """Read `data`, with its original labels."""
@@ -320,6 +331,8 @@ class SampleData:
     def blank_sample(self, encoding: Encoding) -> Arrays:
         """One encoded placeholder sample, for a process that has no data."""
         label = np.zeros(1, np.float64 if encoding.classes is None else np.int64)
+        if encoding.classes is None and self.has_raw_labels():
+            label = np.zeros((1, 0))  # the shape and dtype are unknown
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
@@ -327,7 +340,8 @@ class SampleData:
         if samples.test:
             self._forbid(("held_out",), "cannot be set, because the data includes a test set")
         # Tables default to IID, because their classes are often too imbalanced for a label split.
-        are_image_classes = samples.features.ndim > 2 and not self.is_regression()
+        are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
+        are_image_classes &= self.classes is not None or not self.accepts_real_labels()
         kept, sizes, held_out = split_samples(
             samples.labels,
             subsets,

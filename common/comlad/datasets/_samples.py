@@ -27,7 +27,8 @@ class Samples:
 
     Args:
         features: Shape (m, …); float32, float64, or uint8 for images.
-        labels: Classes (integers or strings) or regression targets, shape (m,).
+        labels: Classes (integers or strings) or regression targets, shape (m,); a custom loss
+            accepts shape (m, …).
         owners: The user or site that each sample belongs to, shape (m,).
         test: The features and labels of the test set.
         columns: The feature names, if the source has any.
@@ -62,7 +63,7 @@ class Samples:
         if owners is not None:
             owners = np.asarray(owners)
             problem = f"owners has shape {owners.shape}, but labels has shape {labels.shape}"
-            check_data(owners.shape == labels.shape, source, problem, "mismatch")
+            check_data(owners.shape == labels.shape[:1], source, problem, "mismatch")
         if test is not None:
             agree = columns in (None, _column_names(test[0]) or columns)
             problem = "test_features must have the same columns as features, in the same order"
@@ -71,6 +72,8 @@ class Samples:
             found, expected = (f"{x.dtype} {x.shape[1:]}" for x in (test[0], features))
             problem = f"test samples are {found}, but training samples are {expected}"
             check_data(found == expected, source, problem, "mismatch")
+            problem = f"test_labels has shape {test[1].shape}, but labels has shape {labels.shape}"
+            check_data(test[1].shape[1:] == labels.shape[1:], source, problem, "mismatch")
         return cls(features, labels, owners, test, columns)
 
     @classmethod
@@ -149,7 +152,11 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple
     check_data(kind in "biufU", source, f"{y} must be numbers or strings", "wrong-type")
     is_finite = kind != "f" or np.isfinite(labels).all()
     check_data(is_finite, source, f"{y} must be finite", "not-finite")
-    if features.ndim < 2 or labels.shape != features.shape[:1] or 0 in features.shape[1:]:
+    if (
+        features.ndim < 2
+        or labels.shape[:1] != features.shape[:1]
+        or 0 in features.shape[1:] + labels.shape[1:]
+    ):
         problem = f"{x} and {y} have shapes {features.shape} and {labels.shape}"
         raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")
     check_data(len(labels) > 0, source, f"{x} contains no samples", "missing")

@@ -35,6 +35,8 @@ def split_samples(
     Returns:
         The training indices sorted by subset, the size of each subset, and the held-out indices.
     """
+    requirement = 'must be "iid" or "owner" if a sample has several labels'
+    require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
     order = rng.permutation(len(labels))
     test, train = np.split(order, [round(held_out * len(order))])
     require(len(test) > 0 or held_out == 0, "held_out", held_out, "must select at least one sample")
@@ -50,7 +52,8 @@ def split_samples(
             at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
             counts = (at_random * np.array(sizes)).astype(np.intp)
             shuffled, ordered = (np.arange(subsets).repeat(x) for x in (counts, sizes - counts))
-            subset_of = similarity_split(labels[train], shuffled, ordered)
+            first = labels.reshape(len(labels), -1)[train, 0]
+            subset_of = similarity_split(first, shuffled, ordered)
     elif split == "label":
         subset_of = label_split(labels[train], subsets)
     elif split == "dirichlet":

@@ -10,9 +10,9 @@ import numpy as np
 from comlad.config import NEEDS_PYTORCH, is_reference, loaded_function, require
 from comlad.datasets import Arrays, SampleData
 from comlad.errors import ConfigError, ErrorCode
+from comlad.problems._scores import HELD_OUT_LOSS
 
 EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
-_METRICS = {"loss", "accuracy", "balanced_accuracy", "perplexity", "r2", "rmse"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,9 +25,11 @@ class NeuralNetwork(SampleData):
         all_cores: Use all cores for each gradient, which suits a host with a single device.
             Floating-point rounding then depends on the number of cores.
         micro_batch: The maximum number of samples per forward pass, in training and evaluation
-            (default: 128, or fewer if the activations would exceed 2^26 values).
-        metric: A custom metric, FILE.py:FUNCTION. It takes the outputs and labels of a held-out
-            batch, and returns a mean or a dictionary of named means. Only the server needs it.
+            (default: 128, or fewer if the activations would exceed 2^26 values). It affects
+            only rounding and the dropout masks. A module that mixes samples gets whole batches.
+        metric: A custom metric, FILE.py:FUNCTION. It takes the outputs and labels of all evaluated
+            held-out samples at once, and returns a number or a dictionary of named numbers, which
+            replace built-in metrics of the same name. Only the server needs it.
     """
 
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "metric")
@@ -47,20 +49,21 @@ class NeuralNetwork(SampleData):
         )
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
+        kept = "labels" if self.has_raw_labels() else None
         return {
-            name: array.astype(np.float32) if array.dtype == np.float64 else array
+            name: array.astype(np.float32) if array.dtype == np.float64 and name != kept else array
             for name, array in arrays.items()
         }
 
     def custom_metrics(self, outputs: Any, labels: Any) -> dict[str, float]:
-        """Evaluate `metric` on a batch; a single number is named after the function."""
+        """Evaluate `metric` on the held-out set; a single number is named after the function."""
         if (metric := self.metric) is None:
             return {}
         with blaming("metric", metric, "failed, or returned neither a number nor named numbers"):
             result = loaded_function(metric)(outputs, labels)
             named = result if isinstance(result, Mapping) else {metric.rpartition(":")[2]: result}
             numbers = {str(name): float(value) for name, value in named.items()}
-        if taken := _METRICS & numbers.keys():
+        if taken := {"loss", HELD_OUT_LOSS} & numbers.keys():
             problem = f"uses the name of the built-in metric {min(taken)}; rename it"
             raise setting_error("metric", metric, problem, "conflict")
         return numbers

@@ -1,11 +1,8 @@
 """The problem kind "torch": a built-in network, or any PyTorch module from a Python file."""
 
 from dataclasses import dataclass
-from typing import Any
 
-from numpy.typing import NDArray
-
-from comlad.config import is_reference, loaded_function
+from comlad.config import is_reference
 from comlad.datasets import Data, SampleData
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
@@ -21,14 +18,17 @@ class Torch(NeuralNetwork):
     and x_0 is the module's own initialization.
 
     The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
-    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. Tabular features are
-    standardized unless the module has an embedding layer.
+    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. For a custom module
+    without 2-D layers, float samples keep their shape. Tabular features are standardized unless the
+    module has an embedding layer.
 
     Args:
         model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,
             which returns a torch.nn.Module.
         loss: "cross-entropy"; "mse" (mean squared error) for a regression; or FILE.py:FUNCTION,
             which takes the outputs and labels of a batch and returns their mean loss as a scalar.
+            It gets whole batches in any row order, and the labels as they are in the data. They
+            become class indices only if they are names or if `classes` is set.
     """
 
     model: str = "cnn"
@@ -43,21 +43,15 @@ class Torch(NeuralNetwork):
     def is_regression(self) -> bool:
         return self.loss == "mse"
 
-    def accepts_real_labels(self) -> bool:
-        return self.loss != "cross-entropy"
-
-    def classes_of(self, source: str, labels: NDArray[Any]) -> tuple[str, ...] | None:
-        """The classes; None for "mse", and for fractional labels with a custom loss."""
-        if self.accepts_real_labels() and labels.dtype.kind == "f" and (labels % 1).any():
-            return None
-        return SampleData.classes_of(self, source, labels)
+    def has_raw_labels(self) -> bool:
+        return self.loss not in ("cross-entropy", "mse")
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         if self.standardize is None and len(shape) == 1 and is_reference(self.model):
             with importing_extra("torch"):
-                from comlad.problems._pytorch.network import has_embedding
+                from comlad.problems._pytorch.network import has_layer
 
-                return not has_embedding(self.model, loaded_function(self.model))
+                return not has_layer(self.model, "Embedding")
         return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:

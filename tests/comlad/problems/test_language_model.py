@@ -70,6 +70,62 @@ def test_perplexity_counts_each_token_once_and_no_padding(micro_batch: int) -> N
     assert metrics["perplexity"] == pytest.approx(perplexity_of("base"), rel=1e-5)
 
 
+def test_metrics_equal_those_of_the_saved_model_with_bos() -> None:
+    import tiny_models
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    tiny_models.tokenizer("^ $A").save_pretrained("base")
+    Path("own.py").write_text("def worst(x, y): return x[y >= 0].max()")  # not a mean
+
+    run = prepared(lora=LORA, micro_batch=1, metric="own.py:worst")
+    metrics = run_simulated(run, Path("out"))["metrics"]
+
+    model = AutoModelForCausalLM.from_pretrained("out/fine-tuned").requires_grad_(False)
+    tokenizer = AutoTokenizer.from_pretrained("out/fine-tuned")
+    parts = [torch.tensor([tokenizer.encode(TEXT[i : i + 15])]) for i in range(0, len(TEXT), 15)]
+    loss = sum(float(model(x, labels=x).loss) * (x.numel() - 1) for x in parts) / len(TEXT)
+    assert metrics["held_out_loss"] == pytest.approx(loss, rel=1e-5)
+    assert metrics["worst"] == pytest.approx(max(float(model(x).logits.max()) for x in parts), 1e-5)
+
+
+@pytest.mark.parametrize("keys", [{}, {"lora": LORA}, {"dropout": True}], ids=str)
+@pytest.mark.parametrize("model", ["checkpointed", "checkpointed_reentrant"])
+def test_checkpointing_recomputes_layers_for_the_same_gradient(
+    model: str, keys: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from transformers.models.llama.modeling_llama import LlamaAttention
+
+    plain, checkpointed = (
+        prepared(model=f"{FILE}:{name}", tokenizer="base", **keys).objective
+        for name in ("llama", model)
+    )
+    x, subsets, calls = plain.initial(fresh_rng()), np.array([0]), list[None]()
+    expected, forward = plain.gradients(x, subsets), LlamaAttention.forward
+
+    def counted(*arguments: Any, **options: Any) -> Any:
+        calls.append(None)
+        return forward(*arguments, **options)
+
+    monkeypatch.setattr(LlamaAttention, "forward", counted)
+
+    assert checkpointed.gradients(x, subsets) == pytest.approx(expected, abs=1e-6)
+    assert len(calls) == 2
+
+
+def test_lora_trains_every_adapter_of_mamba(caplog: pytest.LogCaptureFixture) -> None:
+    import tiny_models
+
+    run = prepared({"rounds": 1}, model=tiny_models.save("mamba", Path("ssm")), lora=LORA)
+
+    perplexity = run_simulated(run, Path("out"))["metrics"]["perplexity"]
+
+    assert perplexity == pytest.approx(perplexity_of("out/fine-tuned"), rel=1e-5)
+    assert "no gradient" not in caplog.text
+    with pytest.raises(ConfigError, match=r"remove it from `lora\.targets`"):
+        prepared(model="ssm", lora={"targets": ["out_proj"]})
+
+
 @pytest.mark.parametrize("model", ["base", f"{FILE}:bigram"], ids=["transformers", "plain"])
 def test_gradient_is_that_of_the_loss(model: str) -> None:
     one = {"devices": {"count": 1}}
@@ -113,7 +169,7 @@ def test_loopback_gives_the_results_of_the_simulation(data: str, tmp_path: Path)
     summary = compare_engines(run, tmp_path, 1)
 
     assert run.objective.draws_randomly
-    assert summary["metrics"].keys() == {"perplexity", "next_token"}
+    assert summary["metrics"].keys() == {"held_out_loss", "perplexity", "next_token"}
 
 
 def test_each_device_can_have_a_function(tmp_path: Path) -> None:

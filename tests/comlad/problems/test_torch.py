@@ -217,7 +217,7 @@ class TestModule:
         for _ in range(20):
             x -= 0.05 * network.gradients(x, np.arange(N)).mean(axis=0)
 
-        assert before.keys() == {"loss", "r2", "rmse"}
+        assert before.keys() == {"loss", "held_out_loss", "r2", "rmse"}
         assert network.loss(x) < before["loss"] / 4
 
 

@@ -71,6 +71,15 @@ class TestTransformers:
     def test_result_has_the_same_logits(self, model: str, keys: dict[str, Any]) -> None:
         assert trained_logits(model, **keys) == logits_of_transformers()
 
+    def test_lora_adapts_a_mobilenet(self) -> None:
+        import tiny_models
+
+        tiny_models.save("mobilenet", Path("mobilenet"))
+
+        assert trained_logits("mobilenet", **LORA) == logits_of_transformers()
+        with raises("conflict", "problem.lora.targets"):
+            prepared("mobilenet", lora={"targets": ["convolution"]})
+
     def test_takes_images_of_another_size_and_keeps_the_normalisation(self) -> None:
         logits = trained_logits("vit", image_size=8)
 

@@ -5,11 +5,12 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, require
 from comlad.datasets import listed
@@ -21,6 +22,8 @@ from comlad.problems._pytorch.network import new_module
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
 # A model whose files are at least this large stays in bfloat16.
 _LARGE_BYTES = 10**9
+# Mamba reads the weights of these layers without calling them, which would bypass an adapter.
+_MAMBA_BYPASSES = "dt_proj", "out_proj"
 
 
 def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
@@ -37,6 +40,8 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
         for parameter in module.parameters():  # buffers keep their dtype
             if dtype and parameter.is_floating_point() and parameter.element_size() > 1:
                 parameter.data = parameter.data.to(dtype)
+        if not problem.dropout:
+            _checkpoint_in_any_mode(module)
         return module
     import transformers
 
@@ -59,6 +64,14 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
         reason = f"lacks weights that {auto_class} requires: {listed(sorted(uninitialized))}"
         raise setting_error("model", name, reason, "missing")
     return module
+
+
+def _checkpoint_in_any_mode(module: Any) -> None:
+    """Keep gradient checkpointing on in evaluation mode, which is used to disable dropout."""
+    for part in module.modules():
+        is_layer = any(x.__name__ == "GradientCheckpointingLayer" for x in type(part).__mro__)
+        if is_layer and part.gradient_checkpointing:
+            part.forward = partial(checkpoint, part.forward, use_reentrant=False)
 
 
 def load_tokenizer(problem: Pretrained) -> Any:
@@ -122,6 +135,13 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
     requirement, hint = "must not include tied weights", f"{listed(tied)} is tied to another layer"
     require(not tied, "lora.targets", list(targets), requirement, hint, code="conflict")
+    grouped = [k for k, x in module.named_modules() if getattr(x, "groups", 1) != 1]
+    grouped = [name for name in grouped if f".{name}.weight".endswith(ends)]
+    requirement, hint = (
+        "must not include grouped convolutions",
+        f'use "all", or omit {listed(grouped)}',
+    )
+    require(not grouped, "lora.targets", list(targets), requirement, hint, code="conflict")
     config = peft.LoraConfig(
         r=lora.rank,
         lora_alpha=lora.alpha or 2 * lora.rank,
@@ -130,7 +150,14 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     )
     with _loading("lora", lora.to_table(), "peft"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
-        return peft.get_peft_model(module, config)
+        try:
+            module = peft.get_peft_model(module, config)
+        except ValueError as error:
+            raise ValueError(str(error).replace("target_modules", "lora.targets")) from error
+    for part in module.modules():  # MobileNets compute their padding from these attributes
+        if isinstance(layer := getattr(part, "base_layer", None), torch.nn.Conv2d):
+            vars(part).update({x: getattr(layer, x) for x in ("kernel_size", "stride", "dilation")})
+    return module
 
 
 def without_adapters(module: Any) -> Any:
@@ -180,11 +207,13 @@ def _default_dtype(stored: Any, directory: Path) -> Any:
 def _adaptable_layers(module: Any) -> list[str]:
     """The names of the linear and convolutional layers, excluding the head."""
     head = head_parameters(module)
+    mixers = [name for name, part in module.named_modules() if hasattr(part, "A_log")]
+    bypassed = {f"{mixer}.{name}" for mixer in mixers for name in _MAMBA_BYPASSES}
     return [
         name
         for name, part in module.named_modules()
         if isinstance(part, torch.nn.Linear | torch.nn.Conv2d) or type(part).__name__ == "Conv1D"
-        if getattr(part, "groups", 1) == 1 and f"{name}.weight" not in head
+        if getattr(part, "groups", 1) == 1 and f"{name}.weight" not in head and name not in bypassed
     ]
 
 

@@ -1,20 +1,28 @@
-"""The objective of a network that predicts a class or a number for each sample."""
+"""The objective of a network that predicts a class, a number, or the labels of a custom loss."""
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, unknown
 from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
+from comlad.problems._pytorch.batches import (
+    couples_samples,
+    even_slices,
+    joined,
+    mixes_samples,
+    total,
+)
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
 from comlad.problems._pytorch.network import (
@@ -22,6 +30,7 @@ from comlad.problems._pytorch.network import (
     Replica,
     checksum,
     has_embedding_layer,
+    has_layer,
     run_seeded,
 )
 from comlad.problems._pytorch.objective import TorchObjective
@@ -33,18 +42,32 @@ _MAX_CHANNELS = 4
 
 
 class LabelObjective(TorchObjective):
-    """Classification for integer labels, otherwise regression; `loss` is [problem] loss."""
+    """Classification, regression or a custom loss; `loss` is [problem] loss.
+
+    A custom loss may couple samples, as Cox's partial likelihood does, so it gets whole batches.
+    """
 
     _MIN_CHUNK = 4  # avoids chunks of a single sample, which some modules reject
 
     def __init__(self, data: Data, problem: NeuralNetwork, loss: str) -> None:
         super().__init__(data, problem)
         labels = self.labels
-        if labels.ndim != 1:
-            raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
-        if labels.dtype.kind in "iu":
-            self._classes = class_count(labels, data.train.get("classes"))
         self._loss_name, self._loss = loss, _function("loss", loss, LOSSES)
+        self._is_custom = loss not in LOSSES
+        is_raw = self._is_custom and not np.any(data.train.get("classes", 0))
+        if labels.ndim != 1 and not is_raw:
+            raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
+        if labels.dtype.kind in "iu" and not is_raw:
+            self._classes = class_count(labels, data.train.get("classes"))
+        if not labels.size:  # a blank sample, on which the loss cannot be tried
+            self._loss = lambda outputs, _: total(outputs)
+        self._is_raw, model = is_raw, problem.model
+        self._is_own_module = is_reference(model) and not isinstance(problem, Pretrained)
+        self._are_images = self.features.ndim in (3, 4) and (
+            self.features.dtype == np.uint8 or not self._is_own_module or has_layer(model, "2d")
+        )
+        self._needs_batch = {True: False, False: False}  # by training mode
+        self._chunk = 2  # for the trial
         if self._classes and (weights := class_weights(data.train, self._classes)) is not None:
             self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
         # Use two samples, because a module may mistake a single one for unbatched input.
@@ -62,34 +85,43 @@ class LabelObjective(TorchObjective):
                 own = members[start : start + clipper.chunk]
                 batch = self._batch(self.features[own], self.labels[own], device)
                 limits = torch.tensor(clips[own])
-                total = partial(clipper.clipped_sum, replica.module, *batch, limits)
+                add_up = partial(clipper.clipped_sum, replica.module, *batch, limits)
                 if self.draws_randomly:
                     # Reseed each chunk, so that a failing sample does not affect later dropout.
                     seed = checksum(replica.parameters) + 1_000_003 * subset + start
-                    total = partial(run_seeded, seed % 2**64, device, total, self._inner_threads)
-                result[row] += total().numpy()
+                    add_up = partial(run_seeded, seed % 2**64, device, add_up, self._inner_threads)
+                result[row] += add_up().numpy()
 
         list(self._map(compute, len(subsets), model, training=True))
         return result
 
     def with_flipped_labels(self) -> Self:
+        if self._is_raw and self.labels.dtype.kind != "f":
+            message = "label-flip cannot flip integer labels unless [problem] classes is set"
+            raise ConfigError(message, code="conflict")
         return self._with_labels((self._classes or 1) - 1 - self.labels)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
-        loss, metrics, rows = self._evaluate_held_out(
-            model, self._as_rows if self._predicts() else None
-        )
-        if rows:
-            metrics |= scores(np.concatenate(rows), self.held_out["labels"], self._encoding)
-        return metrics | {"loss": loss}
+        has_scores = self._predicts() and not self._is_raw
+        keeps = has_scores or self._problem.metric is not None
+        metrics, kept = self._evaluate_held_out(model, lambda x: x[:2] if keeps else ())
+        if not keeps:
+            return metrics
+        outputs, targets = joined(kept)
+        if has_scores:
+            metrics |= scores(self._as_rows(outputs), self.held_out["labels"], self._encoding)
+        if self._encoding and self._encoding.label_scale:  # restore the user's unit
+            mean, deviation = map(float, np.concatenate(self._encoding.label_scale))
+            outputs, targets = outputs * deviation + mean, targets * deviation + mean
+        return metrics | self._problem.custom_metrics(outputs, targets)
 
     def outputs(self, model: Floats, features: NDArray[Any]) -> Vector | None:
         if not self._predicts():
             return None
         labels = np.zeros(len(features))
-        return np.concatenate(self._batches(self._as_rows, model, features, labels))
+        return self._as_rows(joined(self._batches(lambda x: x.outputs, model, features, labels)))
 
     def check_batches(self, batch_size: int | None) -> None:
         """Test the module on the smallest batch, and on the samples with extreme values."""
@@ -121,6 +153,10 @@ class LabelObjective(TorchObjective):
             message = '[privacy] requires device = "cpu": on a GPU, a sample can crash the process'
             raise ConfigError(message, key="device", code="conflict")
         example = self._batch(*self._zeros(), network.device)
+        can_try = self._is_custom and self.labels.size
+        if can_try and couples_samples(self._loss, network.output_shape, example[1]):
+            reason = "is not a mean of per-sample losses, which [privacy] clips separately"
+            raise setting_error("loss", self._loss_name, reason, "conflict")
         with network.replica(network.values(network.initial(0)), training=True) as replica:
             make = partial(SampleClipper, replica.module, self._loss, *example, problem.micro_batch)
             reason = "fails under torch.func.vmap, which [privacy] uses"
@@ -133,8 +169,32 @@ class LabelObjective(TorchObjective):
 
     def _batch(self, features: NDArray[Any], labels: NDArray[Any], device: Any) -> tuple[Any, Any]:
         """Convert samples to input and target tensors."""
-        kind = torch.float32 if self._classes is None else torch.int64
-        return _inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
+        kind = None if self._is_raw else torch.float32 if self._classes is None else torch.int64
+        return self._inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
+
+    def _inputs(self, features: NDArray[Any], device: Any = "cpu") -> Any:
+        """Convert features to the module's input format."""
+        # Copy the array: it may be unaligned, which can change floating-point rounding.
+        inputs = torch.tensor(features, device=device)
+        inputs = inputs / 255 if inputs.dtype == torch.uint8 else inputs.float()
+        if not self._are_images:
+            return inputs
+        if inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(inputs.shape[1:3]):
+            return inputs.permute(0, 3, 1, 2).clone(memory_format=torch.contiguous_format)
+        return inputs.unsqueeze(1) if inputs.ndim == 3 else inputs
+
+    def _chunks(self, count: int, training: bool = False) -> list[slice]:
+        return (
+            even_slices(count, max(count, 1))
+            if self._is_custom
+            else super()._chunks(count, training)
+        )
+
+    def _is_whole(self, training: bool) -> bool:
+        return self._needs_batch[training] or super()._is_whole(training)
+
+    def _recomputes(self) -> bool:
+        return self._is_custom or super()._recomputes()
 
     def _predicts(self) -> bool:
         shape = self._network.output_shape
@@ -142,21 +202,27 @@ class LabelObjective(TorchObjective):
             return len(shape) == 2 and shape[1] >= self._classes
         return math.prod(shape) == 2  # one output for each of the two example samples
 
-    def _as_rows(self, batch: Forward) -> Any:
-        rows = batch.outputs.reshape(len(batch.outputs), -1)
-        return rows[:, : self._classes].float().cpu().numpy()
+    def _as_rows(self, outputs: Any) -> Vector:
+        rows = outputs.reshape(len(outputs), -1)
+        return np.asarray(rows[:, : self._classes].float().cpu().numpy())
 
     def _build(self) -> Any:
         build = _function("model", name := self._problem.model, MODULES)
         if name in MODULES:
-            return build(_inputs(self.features[:1], "cpu").shape[1:], self._classes or 1)
+            return build(self._inputs(self.features[:1]).shape[1:], self._classes or 1)
         return build()
 
     def _forward(
         self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
     ) -> Forward:
         inputs, targets = self._batch(features, labels, device)
-        outputs = self._logits(module, inputs)
+        if not self._is_custom or len(inputs) <= self._chunk or self._is_whole(module.training):
+            outputs = self._logits(module, inputs)
+        else:  # keep only the outputs of each part, and recompute the rest in the backward pass
+            draws = self._network.draws[module.training]
+            run = partial(checkpoint, use_reentrant=False, preserve_rng_state=draws)
+            parts = (inputs[part] for part in even_slices(len(inputs), self._chunk))
+            outputs = joined([run(lambda x: self._logits(module, x.clone()), x) for x in parts])
         return Forward(outputs, targets, partial(self._loss, outputs, targets))
 
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
@@ -171,7 +237,7 @@ class LabelObjective(TorchObjective):
         return outputs.float() if is_half else outputs
 
     def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
-        return tuple(_inputs(features, "cpu").shape)
+        return tuple(self._inputs(features).shape)
 
     def _check(self, module: Any, example: Forward) -> None:
         """Raise ConfigError unless the loss accepts the module's outputs for the example."""
@@ -182,30 +248,34 @@ class LabelObjective(TorchObjective):
             found = f"shape {shape}" if shape else f"a {type(outputs).__name__}"
             reason = f"returned {found} for two samples; expected logits of shape (2, {classes})"
             raise setting_error("model", self._problem.model, reason, "mismatch")
-        reason = f"failed on outputs of shape {shape} and labels {targets.tolist()}"
+        reason = f"failed on outputs of shape {shape} and {targets.dtype} labels of shape"
+        reason += f" {tuple(targets.shape)}{'; if these are classes, set classes' * self._is_raw}"
         with blaming("loss", self._loss_name, reason):
             loss = self._loss(outputs, targets)
-            if valid := torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad:
+            valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
+            if valid and not isinstance(self._problem, Pretrained):
+                module.train()  # a checkpoint must recompute in the example's mode
                 loss.backward()  # fails for some labels that the loss accepts
+                module.eval()
         if not valid:
             reason = f"returned {loss}; expected a scalar tensor that depends on the outputs"
             raise setting_error("loss", self._loss_name, reason, "wrong-type")
-        if shape[:1] == (2,):
-            self._check_independence(module, targets.numpy())
+        if is_reference(self._problem.model):
+            self._check_independence(module)
 
-    def _check_independence(self, module: Any, labels: NDArray[Any]) -> None:
-        """Raise ConfigError if a sample's output in evaluation mode depends on its batch."""
-        features, outputs = np.zeros_like(self.features[[0, 0]]), []
-        for other in (0, 1):  # synthetic, so that all hosts agree; the module may reject them
-            features[0] = other * (255 if features.dtype == np.uint8 else 1)
-            with torch.no_grad(), torch.random.fork_rng([]), suppress(Exception):
-                outputs.append(self._forward(module, features, labels, "cpu").outputs[1])
-        if len(outputs) == 2 and not torch.allclose(*outputs, atol=1e-6, equal_nan=True):
+    def _check_independence(self, module: Any) -> None:
+        """Find the modes that need whole batches; a module must not mix samples in evaluation."""
+        shape = self._batch_shape(self.features[:1])[1:]
+        mixes = partial(mixes_samples, run=self._logits, shape=shape)
+        if self._is_own_module:
+            self._needs_batch[True] = mixes(module.train()) is not False
+        if found := mixes(module.eval()):
             reason = (
                 "mixes the samples of a batch in evaluation mode, so its metrics would depend on "
                 "the order of the data; use batch statistics only in training mode"
             )
             raise setting_error("model", self._problem.model, reason, "conflict")
+        self._needs_batch[False] = found is None and self._is_own_module
 
 
 def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:
@@ -217,13 +287,3 @@ def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) ->
         error.key = key
         raise error
     return loaded_function(name)
-
-
-def _inputs(features: NDArray[Any], device: Any) -> Any:
-    """Convert features to the module's input format."""
-    # Copy the array: it may be unaligned, which can change floating-point rounding.
-    inputs = torch.tensor(features, device=device)
-    inputs = inputs / 255 if inputs.dtype == torch.uint8 else inputs.float()
-    if inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(inputs.shape[1:3]):
-        return inputs.permute(0, 3, 1, 2).clone(memory_format=torch.contiguous_format)
-    return inputs.unsqueeze(1) if inputs.ndim == 3 else inputs

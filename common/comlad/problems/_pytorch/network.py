@@ -2,8 +2,9 @@
 
 import logging
 import math
+import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -13,6 +14,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from comlad.config import loaded_function
+from comlad.datasets import listed
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
@@ -26,6 +29,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Tensors = Sequence[Any]
 
+_EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 # The alignment of PyTorch's tensors, in bytes.
 _ALIGNED = 64
 # All threads share PyTorch's global generators, so all random draws run in this one thread.
@@ -66,6 +70,7 @@ class FlatModule:
         dimension: Q, the number of trainable parameters.
         buffers: The buffers that training changes.
         draws: Maps the training flag to whether the module uses random numbers, as dropout does.
+        recomputes: True if the backward pass runs layers again (gradient checkpointing).
         output_shape: The shape of the outputs for the example batch.
         activations: The total number of layer outputs for the example batch.
         has_half_precision: True if any parameter has fewer than 32 bits.
@@ -82,7 +87,9 @@ class FlatModule:
         self._problem, self._name, self._build, self._trial = problem, problem.model, build, trial
         self.device = _device(problem.device)
         self.draws: dict[bool, bool] = {}
-        self.activations = 0
+        self.activations, self.recomputes = 0, False
+        # PyTorch warns of this even in evaluation; `_connect_gradients` checks the gradients.
+        warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
         module = run_seeded(0, self.device, partial(self._inspect, check))
         self.has_half_precision = any(x.dtype.itemsize < 4 for x in module.parameters())
         for warning in _warnings(module, self.buffers):
@@ -167,8 +174,9 @@ class FlatModule:
         def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
             self.activations += outputs.numel() if torch.is_tensor(outputs) else 0
 
-        module, new, example = self._initialize()
-        trials = [snapshot(module)]
+        module, new, _ = self._initialize()
+        self._connect_gradients(module)
+        example, trials = self._trial(module), [snapshot(module)]
         layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
         hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
         # Run the last passes without gradients: deepcopy fails on cached tensors that have them.
@@ -176,7 +184,9 @@ class FlatModule:
             for training in (True, False):
                 state = torch.get_rng_state()
                 self._set_mode(module, training)
-                self._trial(module)
+                loss = self._trial(module).loss
+                with suppress(Exception):  # `check` reports errors
+                    loss()
                 self.draws[training] = not torch.equal(state, torch.get_rng_state())
                 while hooks:
                     hooks.pop().remove()
@@ -187,7 +197,50 @@ class FlatModule:
         self.traits = check(module, example)
         module.zero_grad()
         self.output_shape = tuple(getattr(example.outputs, "shape", ()))
+        if self._untrained:
+            _warn_untrained(self._name, listed(self._untrained))
         return module.to(self.device)
+
+    def _connect_gradients(self, module: Any) -> None:
+        """Find the trainable parameters that get no gradient, after trying to connect them.
+
+        A reentrant checkpoint trains its layers only if one of its inputs requires a gradient.
+        """
+        self._untrained = self._without_gradient(module)
+        if self._untrained and not isinstance(module, torch.jit.ScriptModule):
+            tables = [x for x in module.modules() if isinstance(x, _EMBEDDINGS)]
+            hooks = [x.register_forward_hook(lambda _, __, y: _tracked(y)) for x in tables]
+            hooks.append(module.register_forward_pre_hook(lambda _, x: tuple(map(_tracked, x))))
+            if len(remaining := self._without_gradient(module)) < len(self._untrained):
+                self._untrained, hooks = remaining, []
+            for hook in hooks:
+                hook.remove()
+
+    def _without_gradient(self, module: Any) -> list[str]:
+        """Run a backward pass, and name the trainable parameters that it does not reach."""
+        calls: list[Any] = []
+        with suppress(Exception), ExitStack() as hooks:  # `check` reports errors
+            loss = self._trial(module).loss()
+            for x in module.modules():
+                if not isinstance(x, torch.jit.ScriptModule):
+                    hooks.enter_context(x.register_forward_pre_hook(lambda x, _: calls.append(x)))
+            loss.backward()
+        self.recomputes |= bool(calls)
+        names = [k for k, x in module.named_parameters() if x.requires_grad and x.grad is None]
+        module.zero_grad()
+        return names
+
+
+def _tracked(value: Any) -> Any:
+    """The same value; a float tensor now requires a gradient."""
+    is_float = torch.is_tensor(value) and value.is_floating_point()
+    return value + value.new_zeros((), requires_grad=True) if is_float else value
+
+
+@lru_cache(16)  # a run builds its module several times
+def _warn_untrained(name: str, parameters: str) -> None:
+    problem = f"these trainable parameters got no gradient from a trial batch: {parameters}"
+    logger.warning("%s: %s; use them in the loss, or freeze them", name, problem)
 
 
 def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
@@ -199,15 +252,20 @@ def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
         yield "BatchNorm statistics are untrained and frozen; use a pretrained model or train them"
 
 
+def has_layer(name: str, kind: str) -> bool:
+    """Return True if the module of FILE.py:FUNCTION has a layer with `kind` in its class name."""
+    return any(kind in each for each in _layer_classes(name, loaded_function(name)))
+
+
 @lru_cache(16)
-def has_embedding(name: str, build: Callable[[], Any]) -> bool:
-    """Return True if the module that `build` returns takes indices, which must not be scaled."""
-    return has_embedding_layer(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)))
+def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
+    parts = list(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)).modules())
+    own = {x.__name__ for part in parts for x in type(part).__mro__ if "torch." in x.__module__}
+    return own | {getattr(part, "original_name", "") for part in parts}  # of TorchScript
 
 
 def has_embedding_layer(module: Any) -> bool:
-    kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
-    return any(isinstance(part, kinds) for part in module.modules())
+    return any(isinstance(part, _EMBEDDINGS) for part in module.modules())
 
 
 def new_module(name: str, build: Callable[[], Any]) -> Any:
@@ -273,4 +331,4 @@ def _trainable(module: Any) -> Tensors:
 
 def _set_values(parameters: Tensors, values: Tensors) -> None:
     for parameter, value in zip(parameters, values, strict=True):
-        parameter.data = value
+        parameter.grad, parameter.data = None, value

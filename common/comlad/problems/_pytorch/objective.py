@@ -26,8 +26,10 @@ from comlad.datasets import Arrays, Data
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
+from comlad.problems._pytorch.batches import even_slices
 from comlad.problems._pytorch.huggingface import savable_submodule, save_full_model
 from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
+from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import SampleObjective
 from comlad.process.cores import available_cores
 from comlad.process.threads import fork_safe_pool, use_torch_threads
@@ -183,32 +185,33 @@ class TorchObjective(SampleObjective):
             row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
-        # BatchNorm's results depend on the whole batch.
-        is_whole = len(chosen) and self._network.buffers.names
-        for chunk in [slice(0, None)] if is_whole else self._chunks(len(chosen)):
+        for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
             batch = self.features, self.labels, members
-            loss = self._apply(lambda result: result.loss(), replica, *batch, subset=subset)
-            gradients = torch.autograd.grad(loss, replica.parameters, materialize_grads=True)
+            if self._recomputes():  # with the same dropout masks, so while still seeded
+                self._apply(lambda result: result.loss().backward(), replica, *batch, subset=subset)
+            else:
+                self._apply(lambda result: result.loss(), replica, *batch, subset=subset).backward()
             factor = scale * self._terms(self.labels[members]) / self._terms_per_sample[subset]
-            for part, gradient in zip(parts, gradients, strict=True):
-                before = part if chunk.start else part.new_zeros(())
+            # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
+            for part, parameter in zip(parts, replica.parameters, strict=True):
+                gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
+                before, parameter.grad = part if chunk.start else part.new_zeros(()), None
                 torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
 
+    def _recomputes(self) -> bool:
+        """Return True if the backward pass may repeat parts of the forward pass."""
+        return self._network.recomputes
+
     def _evaluate_held_out(
-        self, model: Vector, keep: Callable[[Forward], T] | None = None
-    ) -> tuple[float, dict[str, float], list[T]]:
-        """Return the training loss, the held-out metrics, and `keep` of each held-out batch."""
-
-        def measure(batch: Forward) -> tuple[dict[str, float], list[T]]:
-            custom = self._problem.custom_metrics(batch.outputs, batch.targets)
-            return {"loss": float(batch.loss()), **custom}, [keep(batch)] if keep else []
-
+        self, model: Vector, keep: Callable[[Forward], T]
+    ) -> tuple[dict[str, float], list[T]]:
+        """Return the training and the held-out loss, and `keep` of each held-out batch."""
         features, labels = self.held_out["features"], self.held_out["labels"]
-        batches = self._batches(measure, model, features, labels)
-        means = {name: self._mean([x[name] for x, _ in batches], labels) for name in batches[0][0]}
-        loss = means["loss"] if features is self.features else self.loss(model)
-        return loss, means, [each for _, kept in batches for each in kept]
+        batches = self._batches(lambda x: (float(x.loss()), keep(x)), model, features, labels)
+        held_out = self._mean([loss for loss, _ in batches], labels)
+        loss = held_out if features is self.features else self.loss(model)
+        return {"loss": loss, HELD_OUT_LOSS: held_out}, [kept for _, kept in batches]
 
     def _mean(self, batch_means: Sequence[float], labels: NDArray[Any]) -> float:
         terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
@@ -276,7 +279,10 @@ class TorchObjective(SampleObjective):
         (seed,) = SeedSequence(entropy).generate_state(1, np.uint64)
         return run_seeded(int(seed), device, forward, self._inner_threads)
 
-    def _chunks(self, count: int) -> list[slice]:
-        """Slices of nearly equal length, which bound the activation memory."""
-        chunks = math.ceil(count / self._chunk)
-        return [slice(count * i // chunks, count * (i + 1) // chunks) for i in range(chunks)]
+    def _chunks(self, count: int, training: bool = False) -> list[slice]:
+        """The parts of a batch whose losses are computed separately, to bound the memory."""
+        return even_slices(count, max(count, 1) if self._is_whole(training) else self._chunk)
+
+    def _is_whole(self, training: bool) -> bool:
+        """Return True if the module needs whole batches, as BatchNorm does in training."""
+        return training and bool(self._network.buffers.names)

@@ -1,11 +1,12 @@
 """The objective of a language model, whose samples are token sequences."""
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import numpy as np
+import psutil
 import torch
 import torch.nn.functional as F
 from numpy.typing import NDArray
@@ -15,6 +16,7 @@ from comlad.datasets import IGNORED, PADDING, Data
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Vector
+from comlad.problems._pytorch.batches import joined
 from comlad.problems._pytorch.huggingface import (
     load_module,
     load_tokenizer,
@@ -23,6 +25,7 @@ from comlad.problems._pytorch.huggingface import (
 )
 from comlad.problems._pytorch.network import Forward
 from comlad.problems._pytorch.objective import TorchObjective
+from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import array_error
 
 # The length of the sequences used to test a module.
@@ -68,9 +71,28 @@ class TokenObjective(TorchObjective):
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
-        loss, means, _ = self._evaluate_held_out(model)
+        metrics, kept = self._evaluate_held_out(model, self._metric_inputs())
         with np.errstate(over="ignore"):
-            return {"perplexity": float(np.exp(means["loss"])), **means, "loss": loss}
+            metrics["perplexity"] = float(np.exp(metrics[HELD_OUT_LOSS]))
+        return metrics | (self._problem.custom_metrics(*joined(kept)) if kept[0] else {})
+
+    def _metric_inputs(self) -> Callable[[Forward], tuple[Any, ...]]:
+        """A function that pads the logits and labels of a batch, if a custom metric needs them."""
+        if (metric := self._problem.metric) is None:
+            return lambda _: ()
+        ids = self.held_out["features"]
+        longest = int((ids != PADDING).sum(axis=1).max())
+        # Joining the batches doubles their memory; use at most half of the host's.
+        fitting = psutil.virtual_memory().total // (16 * longest * self._vocabulary)
+        if len(ids) > fitting:
+            reason = f"takes the logits of all {len(ids)} sequences, which do not fit into memory"
+            raise setting_error("metric", metric, f"{reason}; set [evaluation] samples = {fitting}")
+
+        def padded(batch: Forward) -> tuple[Any, ...]:
+            right = 0, longest - batch.targets.shape[1]
+            return F.pad(batch.outputs, (0, 0, *right)), F.pad(batch.targets, right, value=IGNORED)
+
+        return padded
 
     def export(self, model: Vector, directory: Path) -> bool:
         problem = self._problem
