@@ -58,21 +58,20 @@ def _class_scores(logits: NDArray[Any], labels: Indices) -> dict[str, float]:
     }
     if len(present) > 1:
         columns = logits.T.astype(np.float64, order="C")
-        columns -= columns.max(axis=0)
-        columns -= np.log(np.exp(columns).sum(axis=0))
         if len(columns) == 2:  # unlike probabilities, log-odds do not saturate
-            columns -= columns[0]
-        metrics["auc"] = float(np.mean([_auc(columns[k], labels == k) for k in scored]))
+            columns[1] -= columns[0]
+        else:
+            columns -= columns.max(axis=0)
+            columns -= np.log(np.exp(columns).sum(axis=0))
+        metrics["auc"] = sum(_auc(columns[k], labels == k) for k in scored) / len(scored)
     return metrics
 
 
 def _auc(values: NDArray[Any], is_positive: NDArray[np.bool_]) -> float:
     """The probability that a positive sample outranks a negative one; a tie counts as 1/2."""
-    if np.isnan(values).any():
-        return np.nan
     positive, negative = values[is_positive], np.sort(values[~is_positive])
     below = negative.searchsorted(positive, "left") + negative.searchsorted(positive, "right")
-    return float(below.mean() / 2 / len(negative))
+    return np.nan if np.isnan(values.max()) else int(below.sum()) / (2 * len(below) * len(negative))
 
 
 def _correct_by_class(outputs: NDArray[Any], labels: NDArray[Any]) -> tuple[Indices, Indices]:

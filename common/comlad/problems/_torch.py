@@ -19,8 +19,8 @@ class Torch(NeuralNetwork):
 
     The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
     shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. For a custom module
-    without 2-D layers, float samples keep their shape. Tabular features are standardized unless the
-    module has an embedding layer.
+    without 2-D layers or GroupNorm, float samples keep their shape. Tabular features are
+    standardized unless the module has an embedding layer.
 
     Args:
         model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,

@@ -64,7 +64,9 @@ class LabelObjective(TorchObjective):
         self._is_raw, model = is_raw, problem.model
         self._is_own_module = is_reference(model) and not isinstance(problem, Pretrained)
         self._are_images = self.features.ndim in (3, 4) and (
-            self.features.dtype == np.uint8 or not self._is_own_module or has_layer(model, "2d")
+            self.features.dtype == np.uint8
+            or not self._is_own_module
+            or any(has_layer(model, kind) for kind in ("2d", "GroupNorm"))
         )
         self._needs_batch = {True: False, False: False}  # by training mode
         self._chunk = 2  # for the trial
