@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout, suppress
 from functools import cache
+from itertools import takewhile
 
 import comlad_device.byzantine
 import comlad_device.cli
@@ -58,7 +59,8 @@ def commands_in(text: str) -> Iterator[list[str]]:
 
 def unknown_options(command: list[str]) -> set[str]:
     """Options of a command that do not exist."""
-    used = {word.partition("=")[0] for word in command[1:] if word.startswith("--")}
+    own = takewhile(lambda word: word != "--", command[1:])  # a script's command may follow
+    used = {word.partition("=")[0] for word in own if word.startswith("--")}
     subcommands = re.findall(r"^    ([a-z]+) ", help_of(command[0]), re.MULTILINE)
     chosen = [word for word in command[1:] if word in subcommands][:1]
     return used - options_of(command[0]) - options_of(command[0], *chosen)

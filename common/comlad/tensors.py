@@ -119,7 +119,8 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
     from safetensors import SafetensorError, deserialize, safe_open
 
     try:
-        arrays = {name: _array(name, each) for name, each in sorted(deserialize(read_file(path)))}
+        tensors = deserialize(read_file(path))  # type: ignore[no-untyped-call]
+        arrays = {name: _array(name, each) for name, each in sorted(tensors)}
         with safe_open(path, "numpy") as file:
             metadata = json.loads((file.metadata() or {}).get(_METADATA, "{}"))
     except SafetensorError as error:

@@ -270,7 +270,7 @@ class _Cluster:
         # A failed attack must end the run, which would otherwise appear to withstand it.
         has_left = (status := process.returncode or 0) == SCRIPT_FAILED or status < 0
         if reason and device.script and has_left and is_running:
-            return None if self._failures.tolerates(*device.ids, reason) else reason
+            return None if self._failures.tolerates(device.ids[0], reason) else reason
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
         if excluded.issuperset(device.ids):

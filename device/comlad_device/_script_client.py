@@ -27,7 +27,8 @@ async def until_script_fails(script: ScriptProcess, work: Coroutine[Any, Any, in
     """Await `work`, but raise ScriptError as soon as the script leaves the run."""
     task, failure = asyncio.create_task(work), asyncio.wrap_future(script.failure)
     try:
-        await asyncio.wait([task, failure], return_when=asyncio.FIRST_COMPLETED)
+        events: list[asyncio.Future[Any]] = [task, failure]
+        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
         if failure.done():
             raise ScriptError(failure.result())
         return task.result()

@@ -9,9 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
-
 from cluster import run_comlad, summary_in
+from safetensors.numpy import load_file
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")

@@ -10,7 +10,7 @@ from comlad.config._checks import (
     unreadable,
 )
 from comlad.config._fields import read_fields, write_fields
-from comlad.config._imports import import_root
+from comlad.config._imports import import_root, source_digests
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
     SERVER,
@@ -68,6 +68,7 @@ __all__ = [
     "referenced_files",
     "replaces_only",
     "require",
+    "source_digests",
     "split_address",
     "unknown",
     "unreadable",

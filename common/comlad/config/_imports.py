@@ -31,7 +31,10 @@ def source_digests(path: Path) -> dict[str, bytes]:
     scope = root / path.relative_to(root).parts[0] if is_installed else root
     while waiting:
         file = waiting.pop()
-        if file.is_relative_to(scope) and (name := str(file.relative_to(root))) not in digests:
+        if (
+            file.is_relative_to(scope)
+            and (name := file.relative_to(root).as_posix()) not in digests
+        ):
             digests[name] = sha256(text := read_file(file)).digest()
             waiting += _module_files(root, file.relative_to(root).parent.parts)
             for level, parts in _imports(text):

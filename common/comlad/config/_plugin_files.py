@@ -93,7 +93,7 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
             raise ConfigError(f"{message}; rename {root / name}", code="conflict")
 
     def relative(key: str, reference: str) -> str:
-        return str(Path(reference).relative_to(import_root(Path(_split(key, reference)[0]))))
+        return Path(reference).relative_to(import_root(Path(_split(key, reference)[0]))).as_posix()
 
     return _replace_references(tables, relative), digests
 

@@ -13,7 +13,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import DEVICE_ID, is_reference, loaded_function, without_directories
+from comlad.config import (
+    DEVICE_ID,
+    import_root,
+    is_reference,
+    loaded_function,
+    source_digests,
+    without_directories,
+)
 from comlad.datasets import source_files
 from comlad.engine import Devices
 from comlad.errors import ConfigError, describe_exception
@@ -248,10 +255,11 @@ def result_key(
 
 
 def _script_files(devices: Devices) -> list[Path]:
-    """The files that [devices] command names, and the Python files in its directory."""
+    """The files that [devices] command names, the scripts next to them, and their imports."""
     directory = Path(devices.directory or "")
     named = {path for word in devices.command or () if isfile(path := directory / word)}
-    return sorted(named | {*directory.glob("*.py")})
+    scripts = {path for path in (*named, *directory.glob("*.py")) if path.suffix == ".py"}
+    return sorted(named | {import_root(x) / name for x in scripts for name in source_digests(x)})
 
 
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
