@@ -32,6 +32,9 @@ _STYLE: Any = {  # matplotlib's own type lists every key
     "axes.labelcolor": "#333333",
     "axes.spines.right": False,
     "axes.spines.top": False,
+    "axes.titlecolor": "#333333",
+    "axes.titlelocation": "left",
+    "axes.titlesize": 10,
     "figure.dpi": 200,
     "font.family": "DejaVu Sans",  # bundled with matplotlib, so figures look the same everywhere
     "font.size": 9.5,
@@ -50,6 +53,8 @@ _STYLE: Any = {  # matplotlib's own type lists every key
 # The line width (in characters) and line height of a curve's label.
 _LABEL_WIDTH = 24
 _LINE_INCHES = 0.165
+# The character width and line height of a caption.
+_CHARACTER_INCHES, _CAPTION_INCHES = 0.066, 0.145
 
 # The last value, the label, the color and the line style of a curve.
 CurveEnd = tuple[float, str, str, Any]
@@ -62,20 +67,34 @@ class StyledFigure(Figure):
         with matplotlib.rc_context(_STYLE):
             super().savefig(fname, **{"bbox_inches": "tight", "pad_inches": 0.12, **options})
 
+    def write(self, path: Path) -> None:
+        """Save the figure as a .png or .pdf file whose bytes do not depend on the date."""
+        self.savefig(path, metadata={"CreationDate": None} if path.suffix == ".pdf" else None)
+
+    @matplotlib.rc_context(_STYLE)
+    def add_heading(self, title: str, caption: str) -> None:
+        """Write a title and a caption above everything that has been drawn."""
+        box = self.get_tightbbox()  # in inches
+        width = round(max(box.width, 6) / _CHARACTER_INCHES)
+        lines = [fill(line, width, break_on_hyphens=False) for line in caption.splitlines()]
+        # Cropping the figure shifts coordinates in inches, but not fractions of the figure.
+        x, y = box.x0 / self.get_figwidth(), (box.y1 + 0.12) / self.get_figheight()
+        self.text(x, y, "\n".join(lines), va="bottom", fontsize=8.5, color="#555555")
+        y += (0.04 + _CAPTION_INCHES * len("\n".join(lines).splitlines())) / self.get_figheight()
+        self.text(x, y, fill(title, round(0.75 * width)), va="bottom", weight="bold")
+
     def _repr_png_(self) -> bytes:
         self.savefig(content := BytesIO(), format="png", dpi=100)
         return content.getvalue()
 
 
 @contextmanager
-def drawing(path: Path | None, size: tuple[float, float]) -> Iterator[StyledFigure]:
-    """Yield a figure of `size` inches, then save it if a .png or .pdf path is given."""
+def drawing(width: float, height: float) -> Iterator[StyledFigure]:
+    """Yield a figure of this size in inches; the shared style applies inside the block."""
     with matplotlib.rc_context(_STYLE):
-        figure = StyledFigure(figsize=size)
+        figure = StyledFigure(figsize=(width, height))
         FigureCanvasAgg(figure)
         yield figure
-    if path is not None:
-        figure.savefig(path, metadata={"CreationDate": None} if path.suffix == ".pdf" else None)
 
 
 def label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -53,7 +52,7 @@ def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
     return ClassCounts(counts, labels, by_device, frozenset(byzantine))
 
 
-def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
+def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
     """Draw one bar per device, stacked by class, in one panel per title."""
     from matplotlib import colormaps
     from matplotlib.patches import Patch
@@ -66,7 +65,7 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
     classes = dict.fromkeys(label for data in shown.values() for label in data.classes)
     palette = colormaps["tab10" if len(classes) <= 10 else "tab20"]
     colors = {label: palette(index % palette.N) for index, label in enumerate(classes)}
-    with drawing(path, (6.5, 3.0 * len(shown))) as figure:
+    with drawing(6.5, 3.0 * len(shown)) as figure:
         figure.subplots_adjust(hspace=0.5)
         for number, (title, data) in enumerate(shown.items(), 1):
             axes = figure.add_subplot(len(shown), 1, number, ylabel="training samples")
@@ -80,7 +79,7 @@ def draw_histograms(path: Path | None, panels: Mapping[str, ClassCounts | None])
             axes.set(xlim=(-0.6, len(below) - 0.4), ylim=(0, 1.05 * data.counts.sum(axis=1).max()))
             axes.xaxis.set_major_locator(MaxNLocator(20, integer=True))
             axes.grid(axis="x", visible=False)
-            axes.set_title(title, loc="left", fontsize=10, color="#333333")
+            axes.set_title(title)
             name = "device" if data.is_by_device else "subset (devices share or swap them)"
             axes.set_xlabel(f"{name} (pale: Byzantine)" if data.byzantine else name)
         if len(classes) <= _MAX_IN_LEGEND:

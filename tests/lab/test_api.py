@@ -49,7 +49,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Report, "figures", lambda _: {})
+    monkeypatch.setattr(Report, "figures", {})
 
 
 def command(*options: str) -> dict[str, Any]:

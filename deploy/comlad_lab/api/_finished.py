@@ -66,7 +66,7 @@ class FinishedRun:
         from comlad_lab.figures import COLORS, drawing
 
         names = metrics or [*self.metrics] or ["loss"]
-        with drawing(None, (4.4 * len(names), 2.8)) as figure:
+        with drawing(4.4 * len(names), 2.8) as figure:
             figure.subplots_adjust(wspace=0.28)
             for number, name in enumerate(names, 1):
                 if name not in self.metrics:
@@ -79,7 +79,7 @@ class FinishedRun:
     def class_histogram(self) -> "StyledFigure":
         """Plot the class distribution of each device. The data must have class labels."""
         require_packages("matplotlib")
-        return draw_histograms(None, {"": self._classes})
+        return draw_histograms({"": self._classes})
 
     def __repr__(self) -> str:
         return (f"data: {self._data}\n" if self._data else "") + describe_summary(self.summary)
@@ -114,10 +114,7 @@ class FinishedStudy:
 
     def figure(self, name: str = "curves") -> "StyledFigure":
         """Draw one of the study's figures, given its file name without the extension."""
-        figures = {Path(file).stem: draw for file, draw in self._report.figures().items()}
-        if name not in figures:
-            raise unknown("figure", name, figures)
-        return figures[name](None)
+        return self._report.figure(name)
 
     def _repr_markdown_(self) -> str:
         lines = self._report.page(level=4).split("\n\n")

@@ -49,15 +49,13 @@ class Command:
             print(line, flush=True)
 
 
-def option(names: str, metavar: str | None, help: str, **settings: Any) -> Option:
+def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option:
     """An argument that takes a value. Its default, if any, is appended to the help text."""
     if settings.get("action") in ("append", "extend"):
         settings["default"] = []
     elif "default" in settings:
         help += " (default: %(default)s)"
-    return lambda parser: parser.add_argument(
-        *names.split(), metavar=metavar, help=help, **settings
-    )
+    return lambda parser: parser.add_argument(name, metavar=metavar, help=help, **settings)
 
 
 def flag(name: str, help: str, dest: str | None = None, action: str = "store_true") -> Option:

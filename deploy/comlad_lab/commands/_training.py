@@ -115,14 +115,14 @@ REPRODUCE = Command(
     "comlad_lab.study.shipped.reproduce:reproduce",
     "reproduce two papers and check their claims",
     "Reproduce figures of the LAD paper or the experiments of the Byz-DM21 paper, and check the "
-    "papers' claims. Writes reproduction.md, figN.csv, figN.png, figN.json and one directory per "
-    "study. Finished runs are reused.",
+    "papers' claims. Writes one directory per report, and the index reproduction.md. Finished runs "
+    "are reused.",
     [
         option("figures", "FIGURE", "fig2 to fig6 (LAD), dm21 (Byz-DM21), or all", nargs="+"),
         option("--rounds", "T", "rounds (default: 5000; 800 for dm21 without --full)", type=int),
         option("--seeds", "K", "number of seeds (default: 5; 3 for dm21 without --full)", type=int),
         option("--out", "DIR", "output directory", type=Path, default=Path("out/reproduction")),
-        option("--jobs --workers", "N", _JOBS, type=int),
+        option("--jobs", "N", _JOBS, type=int),
         flag("--extras", "add curves that are not in the paper"),
         flag("--full", "run dm21 with all aggregators and compressors; takes hours"),
         JSON,

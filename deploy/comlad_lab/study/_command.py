@@ -139,6 +139,7 @@ def tabulate_runs(
     """
     groups: dict[str, dict[int, RunResult]] = {}
     names: dict[str, tuple[str, Path]] = {}
+    conditions: dict[str, Tables] = {}  # for the captions of the figures
     found_runs = {directory: read_run(directory) for directory in paths}
     starts = {(each.get("start_from"), each["seed"]) for each, _ in found_runs.values()}
     seeds_of_start = Counter(start for start, _ in starts)
@@ -151,6 +152,7 @@ def tabulate_runs(
         while seed in groups.get(key, {}):
             key += " again"
         names.setdefault(key, (name, directory))
+        conditions[key] = {x: experiment.get(x, {}) for x in ("problem", "devices", "attack")}
         groups.setdefault(key, {})[seed] = result
     shared = Counter(name for name, _ in names.values())
     labels = {key: str(of) if shared[name] > 1 else name for key, (name, of) in names.items()}
@@ -163,7 +165,7 @@ def tabulate_runs(
         name=out.name,
         experiment={"rounds": experiment["rounds"]},
         directory=Path(),
-        axes={"experiment": {label: {} for label in labels.values()}},
+        axes={"experiment": {label: conditions[key] for key, label in labels.items()}},
         seeds=next(iter(seeds.values())),
         pdf=pdf,
     )

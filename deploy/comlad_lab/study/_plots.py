@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from textwrap import fill
 
 import numpy as np
@@ -31,9 +30,7 @@ _ACCURACY_TICKS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.95, 
 _SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
 
 
-def draw_curves(
-    path: Path | None, results: StudyResults, metric: str, across: str | None
-) -> StyledFigure:
+def draw_curves(results: StudyResults, metric: str, across: str | None) -> StyledFigure:
     """Plot a metric over rounds and over uplink bytes, with one row per label of an axis.
 
     Seconds replace the rounds if the runs have a [network].
@@ -55,14 +52,14 @@ def draw_curves(
     is_timed = any(run.is_simulated or run.round_seconds for run in results.finished)
     count = max(map(len, panels.values()))
     height = max(3.3, 0.6 + 0.36 * count)  # room for two-line labels
-    with drawing(path, (10, height * len(panels))) as figure:
+    with drawing(10, height * len(panels)) as figure:
         grid = figure.subplots(len(panels), 2, sharey=True, squeeze=False)
         figure.subplots_adjust(left=0.065, right=0.76, wspace=0.08, hspace=0.9 / (height - 0.9))
         ends = []
         for (left, right), (panel, curves) in zip(grid, panels.items(), strict=True):
             ends.append(_draw_row(left, right, curves, metric, is_timed))
             left.set_ylabel(name)
-            left.set_title(panel, loc="left", fontsize=10, color="#333333")
+            left.set_title(panel)
         _scale_values(grid[0][0], results, metric)
         for (_, right), own in zip(grid, ends, strict=True):
             label_ends(right, own, show_dashes=count > 1)
@@ -161,7 +158,7 @@ def _interpolated(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np
     return x, np.array(values)
 
 
-def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
+def draw_heat_map(cells: Cells) -> StyledFigure:
     """Draw a table's means as a heat map (best is darkest); a second row axis adds panels."""
     panels: dict[str, dict[str, dict[str, Cell]]] = {}
     for labels, row in cells.table.items():
@@ -173,7 +170,7 @@ def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
     width = 0.42 if is_dense else max(1.0, 0.2 + 0.08 * longest)
     row_height, title_height = 0.25 if is_dense else 0.4, 0.3
     height = row_height * len(cells.table) + title_height * (len(panels) - 1)
-    with drawing(path, (width * len(columns), height)) as figure:
+    with drawing(width * len(columns), height) as figure:
         grid = figure.subplots(len(panels), 1, sharex=True, squeeze=False)[:, 0]
         rows = len(cells.table) / len(panels)
         space = title_height / (row_height * rows)
@@ -184,7 +181,7 @@ def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
             own, shades = shades[: len(panel)], shades[len(panel) :]
             axes.imshow(own, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
             axes.grid(visible=False)
-            axes.set_title(title, loc="left", fontsize=10, color="#333333")
+            axes.set_title(title)
             axes.set_xticks(range(len(columns)), columns, rotation=90 if is_dense else 0)
             axes.set_yticks(range(len(panel)), list(panel))
             axes.tick_params(length=0)
@@ -196,6 +193,7 @@ def draw_heat_map(path: Path | None, cells: Cells) -> StyledFigure:
                     size = 7 if is_dense else None
                     text = text[1:] if is_dense and text.startswith("0.") else text
                     axes.text(x, y, text, ha="center", va="center", color=color, fontsize=size)
+        grid[-1].set_xlabel(cells.across or "")
     return figure
 
 
@@ -211,14 +209,13 @@ def _shades(cells: Cells) -> np.ndarray:
     return shades if largest_is_best else 1 - shades
 
 
-def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
+def draw_points(cells: Cells) -> StyledFigure:
     """Plot a table's means with error bars and per-seed values, in one panel per column.
 
     Accuracies use a logit scale, on which halving the error rate is about the same step everywhere.
     """
     rows = [", ".join(labels) for labels in cells.table]
-    size = (4.0 * len(cells.columns), 0.5 + 0.26 * len(rows))
-    with drawing(path, size) as figure:
+    with drawing(4.0 * len(cells.columns), 0.5 + 0.26 * len(rows)) as figure:
         panels = figure.subplots(1, len(cells.columns), sharey=True, squeeze=False)[0]
         figure.subplots_adjust(wspace=0.08)
         for axes, column in zip(panels, cells.columns, strict=True):
@@ -229,7 +226,7 @@ def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
                 axes.errorbar(
                     cell.mean, y, xerr=cells.error(cell), fmt="o", color="#0A4A78", markersize=4
                 )
-            if value in ACCURACIES:
+            if value in ACCURACIES and cells.target is None:
                 axes.set_xscale("logit", nonpositive="clip")
                 low, high = axes.get_xlim()
                 is_wide = high * (1 - low) > 200 * low * (1 - high)
@@ -241,21 +238,21 @@ def draw_points(path: Path | None, cells: Cells) -> StyledFigure:
             elif min(row[column].values.min() for row in cells.table.values()) > 0:
                 axes.set_xscale("log")
                 _label_ticks(axes.xaxis, _power_of_ten)
-            axes.set_xlabel(value_name(value))
-            axes.set_title("" if column == value else column, fontsize=10, color="#333333")
+            axes.set_xlabel(value_name(value) if cells.target is None else f"{cells.at} to target")
+            axes.set_title("" if column == value else column)
             axes.tick_params(axis="y", length=0)
         panels[0].set_yticks(range(len(rows)), rows)
         panels[0].invert_yaxis()
     return figure
 
 
-def draw_traffic(path: Path | None, results: StudyResults) -> StyledFigure:
+def draw_traffic(results: StudyResults) -> StyledFigure:
     """Draw the bytes per round and device as bars, in a panel for each direction."""
     bars = {}
     for labels, runs in results.runs.items():
         if finished := [run for run in runs if run.failure is None]:
             bars[", ".join(labels)] = finished
-    with drawing(path, (10, 0.9 + 0.36 * len(bars))) as figure:
+    with drawing(10, 0.9 + 0.36 * len(bars)) as figure:
         panels = figure.subplots(1, 2, sharey=True)
         figure.subplots_adjust(wspace=0.06)
         for axes, way in zip(panels, ("up", "down"), strict=True):

@@ -1,14 +1,15 @@
 """Write and print the report of a study: tables, figures, raw results and a Markdown page."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from rich.console import Console
 
+from comlad.config import unknown
 from comlad_deploy.files import to_csv, write_file
 from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
@@ -25,6 +26,13 @@ from comlad_lab.study._workers import Job
 from comlad_lab.tables import Table
 from comlad_server.result_files import versions
 
+# The function that draws each figure of a table, and how to read the figure.
+_TABLE_FIGURES = {
+    "heatmap": (plots.draw_heat_map, "Darker is better."),
+    "points": (plots.draw_points, "Ticks: individual seeds."),
+    "time": (round_times.draw_times, "Colors: the parts of a mean round."),
+}
+
 
 class Report:
     """The report of a study; `command` is the command line that reproduces it."""
@@ -33,10 +41,10 @@ class Report:
         self.results, self._command = results, command
         self.verdicts = judge(results)
         self._choices = None if results.tuning is None else Choices(results.tuning)
-        # The cells of each table, and the file name of its figure (empty if it has none).
+        # The cells of each table, and the name of its figure (empty if it has none).
         self._tables: dict[Cells, str] = {}
         for number, options in enumerate(results.study.tables, 1):
-            cells, suffix = Cells(results, options), ".png" if number == 1 else f"-{number}.png"
+            cells, suffix = Cells(results, options), "" if number == 1 else f"-{number}"
             is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
             name = "points" if options.form == "points" else "heatmap" if is_grid else ""
             name = "time" if round_times.can_draw(cells) else name
@@ -54,10 +62,10 @@ class Report:
             write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
         if self.results.trials:
             write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
-        for name, draw in self.figures().items():
-            draw(out / name)
-            if study.pdf:
-                draw((out / name).with_suffix(".pdf"))
+        for name in self.figures:
+            figure = self.figure(name)
+            for suffix in (".png", ".pdf") if study.pdf else (".png",):
+                figure.write(out / f"{name}{suffix}")
         write_file(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:
@@ -69,20 +77,37 @@ class Report:
     def run_rows(self) -> Iterator[dict[str, Any]]:
         return tables.results_rows(self.results)
 
-    def figures(self) -> dict[str, Callable[[Path | None], StyledFigure]]:
-        """The function that draws each figure, by its file name."""
-        figures: dict[str, Callable[[Path | None], StyledFigure]] = {}
+    def figure(self, name: str) -> StyledFigure:
+        """Draw a figure, headed by the study's title, the metric and the conditions."""
+        if name not in self.figures:
+            raise unknown("figure", name, self.figures)
+        study, (caption, draw) = self.results.study, self.figures[name]
+        figure = draw()
+        figure.add_heading(study.title or study.name, f"{caption}\n{tables.conditions(study)}.")
+        return figure
+
+    @cached_property
+    def figures(self) -> dict[str, tuple[str, Callable[[], StyledFigure]]]:
+        """The caption of each figure and the function that draws it, by the stem of its file."""
+        figures: dict[str, tuple[str, Callable[[], StyledFigure]]] = {}
+        results, count = self.results, len(self.results.study.seeds)
         for cells, name in self._tables.items():
             if name:
-                draw = plots.draw_points if cells.options.form == "points" else plots.draw_heat_map
-                draw = round_times.draw_times if round_times.can_draw(cells) else draw
-                figures[name] = partial(draw, cells=cells)
-        curves = partial(plots.draw_curves, results=self.results, across=self._panels())
-        figures |= {name: partial(curves, metric=metric) for name, metric in self._curves().items()}
-        if self.results.study.engine == "processes" and self.results.finished:
-            figures["bytes.png"] = partial(plots.draw_traffic, results=self.results)
-        if self.results.study.histogram and self.results.finished:
-            figures["classes.png"] = lambda path: draw_histograms(path, _classes(self.results))
+                draw, legend = _TABLE_FIGURES[name.partition("-")[0]]
+                text = tables.measured(cells, with_error=draw is plots.draw_points)
+                figures[name] = f"{text} {legend}", partial(draw, cells)
+        mean = f": mean over {count} seeds" if count > 1 else ", for a single seed"
+        for index, metric in enumerate(self._curves()):
+            name = tables.value_name(metric).capitalize()
+            text = f"{name} during training{mean}." + " Bands: minimum to maximum." * (count > 1)
+            curves = partial(plots.draw_curves, results, metric, self._panels())
+            figures[f"curves-{metric}" if index else "curves"] = text, curves
+        if results.study.engine == "processes" and results.finished:
+            text = f"Bytes per round and device, by layer{mean}."
+            figures["bytes"] = text, partial(plots.draw_traffic, results)
+        if results.study.histogram and results.finished:
+            text = "Training samples of each device, by class."
+            figures["classes"] = text, lambda: draw_histograms(_classes(results))
         return figures
 
     def to_json(self, curves: bool = True) -> dict[str, Any]:
@@ -104,8 +129,8 @@ class Report:
             "versions": {**versions(), "numpy": np.__version__},
         }
 
-    def page(self, level: int = 1, directory: str = "") -> str:
-        """The report in Markdown, given its heading level and the prefix of its figure paths."""
+    def page(self, level: int = 1) -> str:
+        """The report in Markdown, with a heading of this level."""
         study = self.results.study
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
         if self.verdicts:
@@ -117,16 +142,11 @@ class Report:
             blocks.append(cells.options.title and _bold(cells.options.title))
             if cells.options.form != "heat map":
                 blocks.append(tables.study_table(cells, _bold).to_markdown())
-            blocks.append(figure and f"![Plot of the table]({directory}{figure})")
+            blocks.append(figure and self._image(figure))
             blocks.append(tables.caption(cells))
         for table, caption in self._extra_tables(_bold):
             blocks += [table.to_markdown(), caption]
-        titles = {
-            "classes.png": "Class distribution of each device",
-            **{name: f"{tables.value_name(x)} curves" for name, x in self._curves().items()},
-            "bytes.png": "Bytes per round and device, by layer",
-        }
-        blocks += [f"![{titles[x]}]({directory}{x})" for x in self.figures() if x in titles]
+        blocks += [self._image(name) for name in self.figures if name not in self._tables.values()]
         if failures := list(self.failures()):
             blocks += ["Failed runs:", "\n".join(failures)]
         used = ", ".join(f"{name} {version}" for name, version in versions().items())
@@ -185,21 +205,22 @@ class Report:
             failed = [f"{name} (seed {', '.join(own)})".strip() for name, own in variants.items()]
             yield f"- {'; '.join(failed)}: {reason}"
 
-    def _curves(self) -> Mapping[str, str]:
-        """The metric of each curve plot by file name; empty if there would be too many curves."""
+    def _image(self, name: str) -> str:
+        return f"![{self.figures[name][0].partition(':')[0].rstrip('.')}]({name}.png)"
+
+    def _curves(self) -> Iterable[str]:
+        """The metric of each curve plot; empty if there would be too many curves."""
         if all(cells.options.form == "points" for cells in self._tables):
-            return {}
+            return ()
         panels = 1 if (axis := self._panels()) is None else len(self.results.study.axes[axis])
         if len(self.results.runs) > plots.MAX_CURVES * panels:
-            return {}
+            return ()
         shown = [value for cells in self._tables for value in cells.values]
         known = self.results.metrics
         for metric in self.results.study.curves if known else ():
             require_known("curves", metric, known)
-        metrics = self.results.study.curves or shown
-        metrics = [m for m in dict.fromkeys(metrics) if m in known]
-        first, *others = metrics or [self.results.default_metric]
-        return {"curves.png": first, **{f"curves-{metric}.png": metric for metric in others}}
+        metrics = dict.fromkeys(self.results.study.curves or shown)
+        return [metric for metric in metrics if metric in known] or [self.results.default_metric]
 
     def _panels(self) -> str | None:
         """The axis whose labels each get a row of panels."""

@@ -3,22 +3,36 @@
 import math
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import fields
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from comlad.config import is_reference, loaded_function
+from comlad.config import DEVICE_ID, is_reference, loaded_function
+from comlad.problems import PROBLEMS
 from comlad.runs import readable_bytes
 from comlad_lab.figures import LAYERS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import ClaimResult
+from comlad_lab.study._confounds import leaves
 from comlad_lab.study._digits import NumberFormat, column_format, value_format
-from comlad_lab.study._file import BEST_DEFAULT, SEARCHED
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 
 _OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
+
+_CONDITIONS = {
+    "problem.kind": "Problem {}",
+    "problem.model": "model {}",
+    "problem.data": "data {}",
+    "problem.split": "{} split",
+    "devices.count": "{} devices",
+    "devices.byzantine": "{} Byzantine",
+    "attack.kind": "attack {}",
+}
 
 # Braces and backslashes are not escaped, because `to_latex` inserts commands first.
 _LATEX = str.maketrans(
@@ -48,13 +62,39 @@ def value_name(value: str) -> str:
     return (value.rpartition(":")[2] if is_reference(value) else value).replace("_", " ")
 
 
-def caption(cells: Cells, mark: str = "Bold") -> str:
-    """Explain the numbers in a table, and the mark of its best cells."""
+def measured(cells: Cells, with_error: bool = True) -> str:
+    """Say what the cells measure, at which point of a run, and over how many seeds."""
     options, count = cells.options, len(cells.results.study.seeds)
     text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
-    text += f": mean ± {options.error} over {count} seeds." if count > 1 else ", for a single seed."
-    text += f" {mark}: best in its column."
-    if count >= TESTED_SEEDS:
+    error = f" ± {options.error}" * with_error
+    return text + (f": mean{error} over {count} seeds." if count > 1 else ", for a single seed.")
+
+
+def conditions(study: Study) -> str:
+    """The problem, devices and attack of a study, except settings with more than two values."""
+    found: dict[str, dict[str, None]] = {key: {} for key in _CONDITIONS}
+    for variant in study.variants():
+        keys = dict(leaves(variant.tables))
+        problem: Any = PROBLEMS.builtin.get(keys.get("problem.kind", ""))
+        keys = {f"problem.{x.name}": x.default for x in (fields(problem) if problem else ())} | keys
+        if (data := str(keys.get("problem.data"))) == "devices" or DEVICE_ID in data:
+            keys |= {"problem.data": "on the devices", "problem.split": None}
+        if problem is None:  # a custom problem may split its data differently
+            keys["problem.split"] = None
+        if ids := [key for key in keys if key.startswith("devices.byzantine.")]:
+            keys["devices.byzantine"] = len(ids)
+        if not keys.setdefault("devices.byzantine", 0):
+            keys["attack.kind"] = None
+        for key in (key for key in _CONDITIONS if isinstance(keys.get(key), str | int | float)):
+            found[key][Path(str(keys[key])).name.rpartition(":")[2]] = None
+    shown = {key: " or ".join(values) for key, values in found.items() if 0 < len(values) < 3}
+    return ", ".join(_CONDITIONS[key].format(values) for key, values in shown.items())
+
+
+def caption(cells: Cells, mark: str = "Bold") -> str:
+    """Explain the numbers in a table, and the mark of its best cells."""
+    text = f"{measured(cells)} {mark}: best in its column."
+    if len(cells.results.study.seeds) >= TESTED_SEEDS:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import fmean
 
 import numpy as np
@@ -57,10 +56,10 @@ def can_draw(cells: Cells) -> bool:
     return is_timed and is_plain and cells.at == "seconds" and cells.target is not None
 
 
-def draw_times(path: Path | None, cells: Cells) -> StyledFigure:
+def draw_times(cells: Cells) -> StyledFigure:
     """Draw the time to the target as bars that are divided like the mean round."""
     names, rows = [", ".join(labels) for labels in cells.table], np.arange(len(cells.table))
-    with drawing(path, (1 + 3.0 * max(len(cells.columns), 2), 1 + 0.36 * len(names))) as figure:
+    with drawing(1 + 3.0 * max(len(cells.columns), 2), 1 + 0.36 * len(names)) as figure:
         panels = figure.subplots(1, len(cells.columns), sharey=True, squeeze=False)[0]
         figure.subplots_adjust(wspace=0.14)
         for axes, column in zip(panels, cells.columns, strict=True):
@@ -74,7 +73,7 @@ def draw_times(path: Path | None, cells: Cells) -> StyledFigure:
                 text = f" {mean:,.1f} s" if math.isfinite(mean) else " not reached"
                 axes.text(end, row, text, va="center", color="#333333")
             axes.set_xlim(0, 1.3 * left.max() or 1)
-            axes.set_title(column if cells.across else "", loc="left", fontsize=10, color="#333333")
+            axes.set_title(column if cells.across else "")
             axes.set_xlabel(f"seconds to {value_name(cells.values[0])} {cells.target:.5g}")
             axes.tick_params(axis="y", length=0)
             axes.grid(axis="y", visible=False)

@@ -85,7 +85,7 @@ def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_warns_of_a_replaced_report_and_restores_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Report, "figures", lambda _: {})
+    monkeypatch.setattr(Report, "figures", {})
     out = tmp_path / "out"
     command = ["study", str(written(tmp_path)), "--out", str(out), "--jobs", "1"]
     main([*command, "--seeds", "1"])

@@ -1,36 +1,18 @@
 """The figures of a study."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
 import numpy as np
 import pytest
-from matplotlib.figure import Figure
+from matplotlib.axes import Axes
 from matplotlib.text import Text
 from study_samples import AXES, made_up, result, study_of
 
-from comlad_lab import figures
-from comlad_lab.study import _plots
+from comlad_lab.study import Report, _plots
 from comlad_lab.study._cells import Cells
-
-
-@pytest.fixture
-def drawn(monkeypatch: pytest.MonkeyPatch) -> list[Figure]:
-    """The figures that a test draws."""
-    found: list[Figure] = []
-
-    @contextmanager
-    def drawing(path: Path, size: tuple[float, float]) -> Iterator[Figure]:
-        with figures.drawing(path, size) as figure:
-            yield figure
-            figure.canvas.draw()
-            found.append(figure)
-
-    monkeypatch.setattr(_plots, "drawing", drawing)
-    return found
+from comlad_lab.study._result_tables import conditions
 
 
 @pytest.mark.sampled
@@ -43,41 +25,43 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[Figure]:
     ],
 )
 def test_a_loss_has_readable_numbers(
-    losses: list[float], labels: list[str], drawn: list[Figure], tmp_path: Path
+    losses: list[float], labels: list[str], tmp_path: Path
 ) -> None:
     results = made_up(study_of(tmp_path, AXES), lambda *_: result(loss=losses))
 
-    _plots.draw_curves(tmp_path / "curves.png", results, "loss", None)
+    figure = _plots.draw_curves(results, "loss", None)
 
-    axes = drawn[0].axes[0]
+    figure.canvas.draw()
+    axes = figure.axes[0]
     low, high = axes.get_ylim()
     ticks = zip(axes.get_yticks(), axes.get_yticklabels(), strict=True)
     assert {text.get_text() for value, text in ticks if low <= value <= high} == {*labels}
 
 
-def test_titles_of_panels_do_not_cover_the_panel_above(drawn: list[Figure], tmp_path: Path) -> None:
+def test_titles_of_panels_do_not_cover_the_panel_above(tmp_path: Path) -> None:
     axes = f'{AXES}[axis.attack]\n"ALIE" = {{}}\n"IPM" = {{}}\n'
     study = study_of(tmp_path, axes)
     results = made_up(study, lambda *_: result(loss=[9, 1]))
 
-    _plots.draw_heat_map(tmp_path / "heatmap.png", Cells(results, study.tables[0]))
+    figure = _plots.draw_heat_map(Cells(results, study.tables[0]))
 
-    above, below = drawn[0].axes
+    figure.canvas.draw()
+    above, below = figure.axes
     (title,) = below.findobj(
         lambda artist: isinstance(artist, Text) and artist.get_text() == "median"
     )
     assert title.get_window_extent().y1 < above.get_window_extent().y0
 
 
-def test_points_have_their_standard_errors(drawn: list[Figure], tmp_path: Path) -> None:
+def test_points_have_their_standard_errors(tmp_path: Path) -> None:
     study = study_of(tmp_path, AXES)
     losses = iter([1.0, 3.0, 5.0, 7.0] * 10)
     results = made_up(study, lambda *_: result(loss=[9, next(losses)]))
     cells = Cells(results, study.tables[0])
 
-    _plots.draw_points(tmp_path / "points.png", cells)
+    figure = _plots.draw_points(cells)
 
-    for axes, column in zip(drawn[0].axes, cells.columns, strict=True):
+    for axes, column in zip(figure.axes, cells.columns, strict=True):
         bars = [tuple(container) for container in axes.containers]
         assert len(bars) == len(cells.table)
         for y, ((point, _, (bar,)), row) in enumerate(zip(bars, cells.table.values(), strict=True)):
@@ -93,7 +77,7 @@ def test_a_curve_keeps_its_end_if_seeds_differ_by_a_byte(tmp_path: Path) -> None
     study = study_of(tmp_path, AXES)
     results = made_up(study, lambda *_: replace(run, uplink=[0, 1000, next(ends)]))
 
-    figure = _plots.draw_curves(None, results, "loss", None)
+    figure = _plots.draw_curves(results, "loss", None)
 
     assert np.asarray(figure.axes[1].lines[0].get_ydata())[-1] == pytest.approx(1, abs=0.01)
 
@@ -103,8 +87,57 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
     study = study_of(tmp_path, f'{AXES}\n[table]\nvalue = "accuracy"')
     results = made_up(study, lambda *_: result(loss=[9, 1], accuracy=[0.1, next(accuracies)]))
 
-    figure = _plots.draw_points(None, Cells(results, study.tables[0]))
+    figure = _plots.draw_points(Cells(results, study.tables[0]))
 
     for axes in figure.axes:
         low, high = axes.get_xlim()
         assert sum(low <= tick <= high for tick in axes.get_xticks()) >= 2
+
+
+@pytest.mark.parametrize(
+    ("name", "table", "metric"),
+    [
+        ("heatmap", "", "Loss after 1 rounds: mean over 2 seeds."),
+        ("points", 'form = "points"', "Loss after 1 rounds: mean ± standard error over 2 seeds."),
+        ("curves", "", "Loss during training: mean over 2 seeds."),
+        ("bytes", "", "Bytes per round and device, by layer: mean over 2 seeds."),
+    ],
+)
+def test_names_its_metric_and_conditions_above_the_panels(
+    name: str, table: str, metric: str, tmp_path: Path
+) -> None:
+    study = study_of(tmp_path, f"{AXES}[table]\n{table}", title="Two rules", engine="processes")
+
+    figure = Report(made_up(study, lambda *_: result(loss=[9, 1]))).figure(name)
+
+    caption, title = figure.texts
+    text = " ".join(caption.get_text().split())
+    assert title.get_text() == "Two rules"
+    assert text.startswith(metric)
+    assert text.endswith("Problem least-squares, 6 devices, 1 Byzantine, attack sign-flip.")
+    assert title.get_window_extent().y0 >= caption.get_window_extent().y1
+    assert all(
+        caption.get_window_extent().y0 > box.y1
+        for box in map(Axes.get_tightbbox, figure.axes)
+        if box
+    )
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        ("a.devices.byzantine = 0", "Problem least-squares, 6 devices, 0 Byzantine"),
+        (
+            'a.devices.byzantine = [1, 4]\nb.attack.kind = "alie"',
+            "Problem least-squares, 6 devices, 2 or 1 Byzantine, attack sign-flip or alie",
+        ),
+        ('every = "attacks"', "Problem least-squares, 6 devices, 1 Byzantine"),
+        (
+            'a.problem = { kind = "softmax-regression", split = "label" }',
+            "Problem softmax-regression, data digits, label split, 6 devices, 1 Byzantine, "
+            "attack sign-flip",
+        ),
+    ],
+)
+def test_conditions_follow_the_axes(labels: str, expected: str, tmp_path: Path) -> None:
+    assert conditions(study_of(tmp_path, f"[axis.case]\n{labels}")) == expected

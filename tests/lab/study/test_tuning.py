@@ -81,7 +81,7 @@ def test_reports_the_grid(
     tuning = grid(tmp_path, "worst = []")
     final = made_up(tuning.study.with_choice(Choices(tuning).labels()), lambda *_: result(loss=[9]))
     report = Report(StudyResults(final.study, final.runs, tuning))
-    monkeypatch.setattr(report, "figures", dict)
+    monkeypatch.setattr(report, "figures", {})
 
     report.write(tmp_path)
     report.print(tmp_path)

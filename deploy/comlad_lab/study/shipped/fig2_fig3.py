@@ -5,19 +5,21 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from math import comb, log2
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 from scipy.optimize import brentq
 
-from comlad_lab.figures import COLORS, drawing
+from comlad_deploy.files import to_csv, write_file
+from comlad_lab.figures import COLORS, StyledFigure, drawing
 from comlad_lab.study.shipped.lad_theory import Bounds
+from comlad_lab.tables import Table
 
 _PAPER = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
 _LOADS = range(1, _PAPER.devices + 1)
 
 
-@dataclass(frozen=True, slots=True)
-class Fact:
+class Fact(NamedTuple):
     """A claim that is checked without training."""
 
     claim: str
@@ -54,9 +56,7 @@ def fig2() -> TheoryFigure:
     holds = _increases(errors)
     return TheoryFigure(
         key="fig2",
-        title="The error term grows with the strength of compression"
-        if holds
-        else "The error term against the strength of compression",
+        title="The error term grows with the strength of compression",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
         axis="δ of the compressor (Definition 2)",
         variable="delta",
@@ -88,9 +88,7 @@ def fig3() -> TheoryFigure:
     feasible = sum(bound.applies for bound in bounds)
     return TheoryFigure(
         key="fig3",
-        title="The error term falls with redundancy"
-        if holds
-        else "The error term against redundancy",
+        title="The error term falls with redundancy",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
         axis="d, gradients that each device computes",
         variable="load",
@@ -132,24 +130,38 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
     ]
 
 
-def draw_theory(path: Path, figure: TheoryFigure) -> None:
-    """Plot the error term and annotate some of its points."""
-    with drawing(path, (7.2, 3.8)) as canvas:
-        axes = canvas.subplots()
-        values = [getattr(bound, figure.variable) for bound in figure.bounds]
-        errors = [bound.error_order() for bound in figure.bounds]
-        color = COLORS[3]
-        below = -13 if errors[-1] > errors[0] else 5  # labels on the concave side
-        axes.plot(values, errors, color=color, linewidth=1.8)
-        for value, error in zip(values, errors, strict=True):
-            if value in figure.shown:
-                axes.plot(value, error, "o", color=color, markersize=5, clip_on=False)
-                offset = (5, below)
-                axes.annotate(
-                    f"{error:.0f}", (value, error), offset, textcoords="offset points", color=color
-                )
-        axes.set(xlabel=figure.axis, xlim=(0, max(values)))
-        axes.set(ylabel="error term (33), κ₁√κ / √κ₂", ylim=(0, None))
+def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
+    """Write the plot, its numbers and its page; return the results as JSON."""
+    title = f"Figure {figure.key[-1]}: {figure.title}"
+    write_file(out / "results.csv", to_csv(rows(figure)))
+    plot = _draw(figure)
+    plot.add_heading(title, f"Formula {figure.setting}.")
+    plot.write(out / "curves.png")
+    claims = [[x.claim, "yes" if x.holds else "**no**", x.measured] for x in figure.facts]
+    blocks = [
+        f"# {title}",
+        f"Formula {figure.setting}.",
+        f"{sum(x.holds for x in figure.facts)} of {len(claims)} claims hold.",
+        Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown(),
+        f"![{figure.title}](curves.png)",
+    ]
+    write_file(out / f"{figure.key}.md", "\n\n".join([*blocks, *figure.remarks]) + "\n")
+    for fact in () if is_quiet else figure.facts:
+        print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
+    return {"figure": figure.key, "claims": [fact._asdict() for fact in figure.facts]}
+
+
+def _draw(figure: TheoryFigure) -> StyledFigure:
+    values, errors = np.array([(row[figure.variable], row["error"]) for row in rows(figure)]).T
+    marked, color = np.isin(values, figure.shown), COLORS[3]
+    offset = 5, -13 if errors[-1] > errors[0] else 5  # labels on the concave side
+    with drawing(7.2, 3.8) as plot:
+        axes = plot.add_subplot(xlabel=figure.axis, ylabel="error term (33), κ₁√κ / √κ₂")
+        axes.plot(values, errors, "o-", color=color, markevery=marked, clip_on=False)
+        for point in zip(values[marked], errors[marked], strict=True):
+            axes.annotate(f"{point[1]:.0f}", point, offset, textcoords="offset points", color=color)
+        axes.set(xlim=(0, max(values)), ylim=(0, None))
+    return plot
 
 
 def _overhead() -> Fact:

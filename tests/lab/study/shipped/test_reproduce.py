@@ -2,24 +2,19 @@
 
 import csv
 import json
+import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from comlad_lab.cli import main
-from comlad_lab.study.shipped.reproduce import study_files
+from comlad_lab.study.shipped.reproduce import index_page, study_files
 
 PNG = b"\x89PNG"
 
 
 def command(out: Path, *arguments: str) -> None:
-    main(["reproduce", *arguments, "--workers", "1", "--out", str(out)])
-
-
-def claims(out: Path, figure: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads((out / f"{figure}.json").read_text("utf-8"))["claims"]
-    return found
+    main(["reproduce", *arguments, "--jobs", "1", "--out", str(out)])
 
 
 @pytest.fixture(scope="module")
@@ -32,29 +27,24 @@ def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 class TestReproducingFigures:
-    @pytest.mark.parametrize(("figure", "count"), [("fig2", 2), ("fig5", 4)])
-    def test_says_which_claims_hold(self, out: Path, figure: str, count: int) -> None:
-        found = claims(out, figure)
+    def test_writes_one_copy_of_each_figure_and_an_index(self, out: Path) -> None:
+        pictures = sorted(out.rglob("*.png"))
+        names = [path.relative_to(out).as_posix() for path in pictures]
+        assert names == ["fig2/curves.png", "fig5/curves.png", "fig5/heatmap.png"]
+        assert {path.name for path in out.iterdir()} == {"fig2", "fig5", "reproduction.md"}
+        for path in pictures:
+            assert path.read_bytes().startswith(PNG)
+            assert f"]({path.name})" in path.with_name(f"{path.parent.name}.md").read_text("utf-8")
+        index = (out / "reproduction.md").read_text("utf-8")
+        links = re.findall(r"\]\((\S+)\) \| \d of (\d) \|", index)
+        assert links == [("fig2/fig2.md", "2"), ("fig5/fig5.md", "4")]
 
-        assert len(found) == count
-        for claim in found:
-            assert isinstance(claim["holds"], bool)
-            assert claim["claim"]
-            assert claim["measured"]
-
-    def test_writes_figures_numbers_and_a_page(self, out: Path) -> None:
-        for figure in ("fig2", "fig5"):
-            assert (out / f"{figure}.png").read_bytes().startswith(PNG)
-        with (out / "fig5.csv").open(encoding="utf-8") as file:
+    def test_writes_the_runs_and_their_command(self, out: Path) -> None:
+        with (out / "fig5" / "results.csv").open(encoding="utf-8") as file:
             rows = list(csv.DictReader(file))
         assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 8
-        page = (out / "reproduction.md").read_text("utf-8")
-        assert page.index("## Figure 2:") < page.index("## Figure 5:")
         command = "comlad study fig5.toml --set rounds=20 --set evaluation.every=1 --seeds 1"
-        assert f"`{command}`: 8 runs;" in page
-        for line in page.splitlines():
-            if line.startswith("!["):
-                assert (out / line.rpartition("(")[2].rstrip(")")).is_file()
+        assert f"`{command}`: 8 runs;" in (out / "fig5" / "fig5.md").read_text("utf-8")
 
     def test_computes_no_run_twice(self, out: Path, capsys: pytest.CaptureFixture[str]) -> None:
         runs = {path: path.stat().st_mtime_ns for path in (out / "fig5" / "runs").iterdir()}
@@ -64,7 +54,13 @@ class TestReproducingFigures:
         assert {path: path.stat().st_mtime_ns for path in runs} == runs
         printed = json.loads(capsys.readouterr().out)
         assert [figure["figure"] for figure in printed] == ["fig2", "fig5"]
-        assert printed[1]["claims"] == claims(out, "fig5")
+        stored = json.loads((out / "fig5" / "results.json").read_text("utf-8"))["claims"]
+        assert printed[1]["claims"] == stored
+        assert [len(figure["claims"]) for figure in printed] == [2, 4]
+        for claim in printed[0]["claims"] + stored:
+            assert isinstance(claim["holds"], bool)
+            assert claim["claim"]
+            assert claim["measured"]
 
 
 def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -79,7 +75,13 @@ def test_prints_nothing_but_json(tmp_path: Path, capsys: pytest.CaptureFixture[s
     command(tmp_path, "fig3", "--json")
 
     (figure,) = json.loads(capsys.readouterr().out)
-    assert figure["claims"] == claims(tmp_path, "fig3")
+    assert [claim["holds"] for claim in figure["claims"]] == [True] * 3
+
+
+def test_the_published_index_agrees_with_its_reports() -> None:
+    docs = Path(__file__).parents[4] / "docs" / "reproduction"
+
+    assert (docs / "reproduction.md").read_text("utf-8") == index_page(docs)
 
 
 def test_options_select_larger_studies() -> None:
@@ -96,7 +98,7 @@ def test_options_select_larger_studies() -> None:
         (["fig7"], "'fig7'"),
         (["fig4", "--rounds", "0"], "--rounds"),
         (["fig4", "--seeds", "0"], "--seeds"),
-        (["fig4", "--workers", "0"], "--jobs"),
+        (["fig4", "--jobs", "0"], "--jobs"),
     ],
 )
 def test_refuses_invalid_options_in_one_line(
