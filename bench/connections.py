@@ -1,14 +1,11 @@
-"""Server CPU time and memory with a separate connection for every device.
+"""Server CPU time and memory with a separate connection for every device."""
 
-python -m bench.connections --baseline OLD/.venv    # compare with a different installation
-"""
-
-import argparse
 import asyncio
 import json
 import resource
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from asyncio.subprocess import PIPE, create_subprocess_exec
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -37,34 +34,27 @@ is the growth of the server's peak resident memory during the joins and rounds, 
 number of devices is limited by `ulimit -n`, because each connection needs two file descriptors."""
 
 
-def measure(quick: bool, baseline: Path | None = None) -> Section:
-    """Measure this build, and optionally the one in the virtual environment `baseline`."""
+def measure(quick: bool) -> Section:
+    """Measure a small and a large model, and as many devices as the system allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files := min(files, 2**15), files))
     most = min(10_000, (files - 200) // 2)
     small, large = ("linear-regression", _KEPT), ("quadratic", 125_000)
-    cases = [(100, *small), (100, *large)] if quick else [(1000, *small), (300, *large)]
-    builds = {"this build": (Path(sys.prefix), cases + [(most, *small)] * (not quick))}
-    if baseline is not None:
-        builds["baseline"] = baseline, cases
-    rows: list[list[Cell]] = [
-        [name, case[0], 8 * case[2], *asyncio.run(measure_run(environment, *case))]
-        for name, (environment, own_cases) in builds.items()
-        for case in own_cases
+    cases = [(1000, *small), (most, *small), (300, *large)]
+    cases = [(100, *small), (100, *large)] if quick else cases
+    rows: list[Sequence[Cell]] = [
+        (f"{case[0]:,}", 8 * case[2], *asyncio.run(measure_run(*case))) for case in cases
     ]
     times = (f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return"))
-    columns = ("", "devices", "model, bytes", *times, "memory, kB")
+    columns = ("devices", "model, bytes", *times, "memory, kB")
     return Section("Many connections", _TEXT, columns, rows)
 
 
-async def measure_run(environment: Path, count: int, problem: str, dimension: int) -> list[float]:
+async def measure_run(count: int, problem: str, dimension: int) -> list[float]:
     """The CPU milliseconds per device of each phase, and the kilobytes per device."""
-    code = "from comlad.wire._control import PROTOCOL; print(PROTOCOL)"
-    query = await asyncio.create_subprocess_exec(environment / "bin/python", "-c", code, stdout=-1)
-    protocol = int((await query.communicate())[0])
-    async with _server(environment, _EXPERIMENT % (count, problem, dimension)) as (server, port):
+    async with _server(_EXPERIMENT % (count, problem, dimension)) as (server, port):
         values, connecting = bytes(4 * _KEPT), asyncio.Semaphore(100)
-        devices = [LightDevice(i, port, protocol, values, connecting) for i in range(count)]
+        devices = [LightDevice(i, port, values, connecting) for i in range(count)]
 
         async def cpu_ms(steps: Iterable[Awaitable[None]], per: int = count) -> float:
             before = await _cpu_when_idle(server)
@@ -95,18 +85,13 @@ async def measure_run(environment: Path, count: int, problem: str, dimension: in
 
 
 @asynccontextmanager
-async def _server(environment: Path, experiment: str) -> AsyncIterator[tuple[psutil.Process, int]]:
+async def _server(experiment: str) -> AsyncIterator[tuple[psutil.Process, int]]:
     """Run comlad-server, yield it and its port, and check that its run finishes."""
     with TemporaryDirectory() as directory, Path(directory, "log").open("w+") as log:
         Path(directory, "experiment.toml").write_text(experiment)
         options = "--experiment experiment.toml --listen 127.0.0.1:0 --checkpoint-every 0 --json"
-        server = await asyncio.create_subprocess_exec(
-            environment / "bin/comlad-server",
-            *options.split(),
-            cwd=directory,
-            stdout=-1,
-            stderr=log,
-        )
+        command = f"{sys.prefix}/bin/comlad-server", *options.split()
+        server = await create_subprocess_exec(*command, cwd=directory, stdout=PIPE, stderr=log)
         try:
             assert server.stdout is not None
             address = json.loads(await server.stdout.readline())["address"]
@@ -127,10 +112,3 @@ async def _cpu_when_idle(process: psutil.Process) -> float:
         before = now
         await asyncio.sleep(0.3)
     return now
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="python -m bench.connections", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="use 100 devices")
-    parser.add_argument("--baseline", type=Path, metavar="VENV", help="also measure this build")
-    print(measure(**vars(parser.parse_args())))

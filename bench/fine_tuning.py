@@ -12,12 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from bench.bare_loop import bare_round
 from bench.cluster import WatchedServer, run
 from bench.page import Section
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
-_BYTES = 4 * 81_912_576
 _RATE, _MOMENTUM = 1e-4, 0.9
 _DENSE = {
     "aggregator": {"kind": "mean"},
@@ -35,7 +33,7 @@ rounds, with dense float32 in both directions, the mean and Nesterov momentum. T
 nothing. Gloo receives directly into tensors, while Python's gRPC copies every byte several times.
 All times are the server's CPU time; per-round times exclude the first and last rounds. Over the
 whole run, comlad also evaluates the model twice, computes a reference gradient and writes a
-checkpoint. The bare gRPC loop only exchanges the dense bytes. With the `sparseloco` preset,
+checkpoint. With the `sparseloco` preset,
 devices send 0.16 bits per parameter; the baseline remains dense."""
 
 
@@ -47,10 +45,8 @@ def measure(quick: bool) -> Section | str:
         own, (sparse, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _SPARSE))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
             loop, *_ = pool.map(partial(_baseline, Path(directory)), range(_DEVICES + 1))
-    bare = bare_round(_BYTES, _BYTES, _DEVICES, _ROUNDS - 2).server
     results = [
         *zip(_ROWS, own, loop, strict=True),
-        ("CPU s per round, bare gRPC loop", bare, loop[0]),
         ("CPU s per round, `sparseloco` preset", sparse, loop[0]),
     ]
     rows = [(label, ours, theirs, ours / theirs) for label, ours, theirs in results]

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._control import PROTOCOL
 
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 _END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
@@ -70,10 +71,8 @@ class LightDevice:
     it begins their handshakes, and the server would close them as silent.
     """
 
-    def __init__(
-        self, id: int, port: int, protocol: int, values: bytes, connecting: asyncio.Semaphore
-    ) -> None:
-        self._join = pb.Join(device_ids=[id], protocol=protocol)
+    def __init__(self, id: int, port: int, values: bytes, connecting: asyncio.Semaphore) -> None:
+        self._join = pb.Join(device_ids=[id], protocol=PROTOCOL)
         self._port, self._values, self._connecting = port, values, connecting
 
     async def join(self) -> None:

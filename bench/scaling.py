@@ -7,7 +7,6 @@ from typing import Any
 
 import psutil
 
-from bench.bare_loop import bare_round
 from bench.cluster import WatchedServer, run
 from bench.page import Section
 
@@ -24,9 +23,8 @@ devices."""
 
 _MODELS_TEXT = f"""\
 {_PROCESSES} device processes on loopback solve a quadratic problem with the trimmed mean. The model
-is evaluated in every round, and no checkpoints are written. Times exclude the first round. The
-baseline is a [bare gRPC loop](../bench/bare_loop.py) that exchanges the same bytes and computes
-nothing. The 2-bit rows use `chunk-quantization` on the uplink and `[downlink] bits = 2`; the other
+is evaluated in every round, and no checkpoints are written. Times exclude the first round.
+The 2-bit rows use `chunk-quantization` on the uplink and `[downlink] bits = 2`; the other
 rows send the whole model on the downlink."""
 
 _MEMORY_TEXT = """\
@@ -63,7 +61,7 @@ def measure_many_devices(quick: bool) -> Section:
 
 
 def measure_large_models(quick: bool) -> Section:
-    """Compare several compressors with the bare loop."""
+    """Compare several compressors."""
     size = 10**5 if quick else 10**7
     cases: list[tuple[str, int, int, _Tables]] = [
         ("dense float64", 4, size, {"rounds": 5}),
@@ -76,12 +74,10 @@ def measure_large_models(quick: bool) -> Section:
     rows = []
     for label, devices, dimension, method in cases:
         server = WatchedServer()
-        summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
-        rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
-        down, up = (summary["bytes"][way]["message"] // rounds for way in ("down", "up"))
-        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1).wall
-        rows.append((label, devices, dimension, seconds, bare, server.peak_memory / 1e6))
-    columns = ("", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB")
+        run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
+        seconds = mean(server.round_seconds[1:])
+        rows.append((label, devices, dimension, seconds, server.peak_memory / 1e6))
+    columns = ("", "devices", "parameters", "s per round", "server's peak, MB")
     return Section("Large models", _MODELS_TEXT, columns, rows)
 
 

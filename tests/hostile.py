@@ -2,12 +2,11 @@
 
 A client runs until it is killed. It prints its progress, in messages, calls or connections.
 
-    python tests/hostile.py KIND HOST:PORT [--device I] [--sha256 HEX] [--largest BYTES] [--nice]
+    python tests/hostile.py KIND HOST:PORT [--device I] [--sha256 HEX] [--largest BYTES]
 """
 
 import argparse
 import itertools
-import os
 import random
 import signal
 import socket
@@ -285,14 +284,7 @@ def _main() -> None:
     parser.add_argument("address")
     parser.add_argument("--device", type=int, default=0)
     parser.add_argument("--largest", type=int, default=2**16)
-    parser.add_argument(
-        "--nice",
-        action="store_true",
-        help="run with the lowest priority, as a substitute for another host",
-    )
     options = parser.parse_args()
-    if options.nice:
-        os.nice(19)
     target = Target(options.address, options.device, options.largest)
     done, said = 0, 0.0
     while True:

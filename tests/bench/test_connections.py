@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-from pathlib import Path
 
 import pytest
 from bench.connections import measure_run
@@ -11,6 +10,6 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reas
 
 
 def test_keeps_no_copy_of_the_model_for_each_connection() -> None:
-    *_, kilobytes = asyncio.run(measure_run(Path(sys.prefix), 50, "quadratic", 125_000))
+    *_, kilobytes = asyncio.run(measure_run(50, "quadratic", 125_000))
 
     assert 0 < kilobytes < 600  # the model has 1,000 kB

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import packet_capture
 import pytest
-from bench import capture
 from cluster import PATIENCE_S, read_rounds, summary_in, wait_until, write_experiment_file
 from loopback import LoopbackServer, loopback_server
 from stranger import Stranger, join, messages, request
@@ -267,8 +267,10 @@ def test_a_lossy_link_without_bbr_has_retransmissions_and_a_warning(tmp_path: Pa
     os.geteuid() != 0 or not shutil.which("tcpdump") or not shutil.which("ss"),
     reason="NOT TESTED HERE: needs root, tcpdump and ss",
 )
-def test_the_counts_agree_with_a_packet_capture() -> None:
-    counts = capture.compare([("disconnect", "down", 2.5e6), ("stop", "down", 7.6e6)])
+def test_the_counts_agree_with_a_packet_capture(tmp_path: Path) -> None:
+    counts = packet_capture.compare(
+        tmp_path, [("disconnect", "down", 2.5e6), ("stop", "down", 7.6e6)]
+    )
 
     for layer, (reported, captured) in counts.items():
         assert reported == pytest.approx(captured, rel=0.02), layer

@@ -1,10 +1,5 @@
-"""Compare reported bytes with packet captures on a lossy link, and time rounds on that link.
+"""Capture the packets of a run on a lossy link. Needs Linux, root, tcpdump and ss."""
 
-Needs Linux, root, tcpdump and ss. Run `python -m bench.capture [--baseline VENV]`. The exit
-status is 1 if a count differs from its capture by more than 1 %.
-"""
-
-import argparse
 import json
 import re
 import subprocess
@@ -13,10 +8,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from bench.page import Cell, Section
 from comlad_deploy.emulation import Emulator, emulate
 
 _PROGRAMS, _TIMEOUT_S = Path(sys.executable).parent, 300
@@ -31,24 +24,18 @@ step = { learning_rate = 1e-6 }
 """
 # Each fault happens once this many bytes have arrived in a direction.
 Fault = tuple[str, str, float]
-_CASES: dict[str, Sequence[Fault]] = {
-    "loss": (),
-    "two disconnects": (("disconnect", "down", 2.5e6), ("disconnect", "up", 5.3e5)),
-    "stopped in a download": (("stop", "down", 3.6e6),),
-    "stopped in an upload": (("stop", "up", 5.3e5),),
-}
 
 
-def compare(faults: Sequence[Fault]) -> dict[str, tuple[int, int]]:
+def compare(directory: Path, faults: Sequence[Fault]) -> dict[str, tuple[int, int]]:
     """Run with faults, and return the reported and the captured bytes of each layer."""
-    with _link_and_directory() as (network, directory):
+    with emulate(_LINK | {"congestion": "cubic"}, [[0, 1, 2]]) as network:
         with (
             _capturing(network.on_server, "device0", at_server := directory / "server.txt"),
             _capturing(
                 lambda x: network.on_device(0, x), "eth0", at_device := directory / "device.txt"
             ),
         ):
-            summary = _train(network, directory, _PROGRAMS, faults)
+            summary = _train(network, directory, faults)
         server = network.server_host(0)
         # The sender's interface sees retransmissions; the link layer is read at the server.
         captured = {
@@ -61,13 +48,6 @@ def compare(faults: Sequence[Fault]) -> dict[str, tuple[int, int]]:
         f"{way} {layer}": (summary["bytes"][way][layer] + summary["setup"][way][layer], size)
         for (way, layer), size in captured.items()
     }
-
-
-@contextmanager
-def _link_and_directory() -> Iterator[tuple[Emulator, Path]]:
-    with emulate(_LINK | {"congestion": "cubic"}, [[0, 1, 2]]) as network:
-        with TemporaryDirectory() as directory:
-            yield network, Path(directory)
 
 
 @contextmanager
@@ -91,15 +71,15 @@ def _sizes(capture: Path, marker: str, pattern: str) -> int:
     return sum(int(re.findall(pattern, line)[0]) for line in lines)
 
 
-def _train(network: Emulator, out: Path, programs: Path, faults: Sequence[Fault] = ()) -> Any:
+def _train(network: Emulator, out: Path, faults: Sequence[Fault]) -> Any:
     """Run a server and a device process with TLS, and return the summary."""
     (out / "run.toml").write_text(_EXPERIMENT)
-    keys = [f"{programs}/comlad", "keys", f"{out}/keys", "--devices=3", "--group=0-2"]
+    keys = [f"{_PROGRAMS}/comlad", "keys", f"{out}/keys", "--devices=3", "--group=0-2"]
     subprocess.run(keys, check=True, capture_output=True)
     common = [f"--keys={out}/keys", "--log-level=error"]
-    server = [f"{programs}/comlad-server", f"--experiment={out}/run.toml", f"--out={out}/run"]
+    server = [f"{_PROGRAMS}/comlad-server", f"--experiment={out}/run.toml", f"--out={out}/run"]
     server += ["--listen=0.0.0.0:5757", "--count-link", "--stay=0", *common]
-    device = [f"{programs}/comlad-device", f"--server={network.server_host(0)}:5757", *common]
+    device = [f"{_PROGRAMS}/comlad-device", f"--server={network.server_host(0)}:5757", *common]
     with ExitStack() as stack:
         commands = network.on_server(server), network.on_device(0, [*device, "--device=0-2"])
         processes = [
@@ -117,25 +97,3 @@ def _train(network: Emulator, out: Path, programs: Path, faults: Sequence[Fault]
                 subprocess.run(network.on_device(0, ["ss", "-tK"]), check=True, capture_output=True)
         processes[0].wait(_TIMEOUT_S)
     return json.loads((out / "run" / "summary.json").read_text())
-
-
-def _main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.capture", description=__doc__)
-    parser.add_argument("--baseline", type=Path, metavar="VENV", help="also time this build")
-    baseline = parser.parse_args().baseline
-    rows: list[list[Cell]] = []
-    for name, faults in _CASES.items():
-        for layer, (reported, captured) in compare(faults).items():
-            rows.append([name, layer, reported, captured, 100 * (reported / captured - 1)])
-    text = "TLS, 10 Mbit/s down, 2 Mbit/s up, 150 ms, 1 % loss, and cubic as the system's default."
-    columns = "faults", "layer", "reported", "captured", "difference (%)"
-    print(Section("Reported and captured bytes", text, columns, rows), end="\n\n")
-    for programs in [_PROGRAMS, baseline / "bin"] if baseline else ():
-        with _link_and_directory() as (network, directory):
-            summary = _train(network, directory, programs)
-        print(f"{programs}: {summary['wall_seconds'] / summary['rounds']:.2f} s per round")
-    sys.exit(any(abs(float(row[-1])) > 1 for row in rows))
-
-
-if __name__ == "__main__":
-    _main()
