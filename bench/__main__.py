@@ -6,7 +6,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from bench import aggregators, audits, connections, fine_tuning, networks, privacy, scaling
-from bench.page import describe_machine, with_section
+from bench.page import describe_machine, described, with_section
 
 _TOPICS = {
     "many-devices": scaling.measure_many_devices,
@@ -20,6 +20,7 @@ _TOPICS = {
     "privacy": privacy.measure,
 }
 _SLOW = ("memory", "networks", "fine-tuning")
+_PAGE = Path(__file__).parents[1] / "docs" / "speed.md"
 
 
 def _main() -> None:
@@ -36,7 +37,7 @@ def _main() -> None:
         if isinstance(section, str):
             print(f"skipped {name}: {section}\n", flush=True)
             continue
-        text = f"{section}\n\n{describe_machine()}\n"
+        text = described(_PAGE.read_text("utf-8"), f"{section}\n\n{describe_machine()}\n")
         print(text, flush=True)
         if options.out:
             page = options.out.read_text("utf-8") if options.out.exists() else ""

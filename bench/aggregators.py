@@ -16,10 +16,6 @@ from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 
 _COUNT, _F, _DIMENSION = 20, 4, 10**5
 
-_TEXT = f"""\
-CPU time to aggregate {_COUNT} vectors of {_DIMENSION:,} float64 values with f = {_F}. The
-speedups compare this time with summing all values once, and with the numpy implementation in ByzFL
-0.0.11 where there is one. Above 1, comlad is faster."""
 
 # Each aggregator's settings, and ByzFL's equivalent class and parameters, if any.
 _CASES: tuple[tuple[dict[str, Any], str, dict[str, Any]], ...] = (
@@ -68,14 +64,14 @@ def measure(quick: bool) -> Section:
     rows: list[Sequence[Cell]] = []
     with threadpool_limits(1):
         for table, name, parameters in _CASES:
-            functions: list[_Aggregator] = [np.sum, _comlad(table)]
+            functions: list[_Aggregator] = [_comlad(table)]
             if has_byzfl and name:
                 functions.append(_byzfl(name, parameters))
             programs = [partial(function, vectors) for function in functions]
-            reading, own, *others = median_seconds(programs, 3 if quick else 7)
+            own, *others = median_seconds(programs, 3 if quick else 7)
             speedup = others[0] / own if others else ""
-            rows.append((_label(table), 1e3 * own, reading / own, speedup))
-    return Section("Aggregators", _TEXT, ("", "ms", "speedup vs. sum", "speedup vs. ByzFL"), rows)
+            rows.append((_label(table), 1e3 * own, speedup))
+    return Section("Aggregators", ("", "ms", "speedup vs. ByzFL"), rows)
 
 
 def _label(table: dict[str, Any]) -> str:

@@ -29,10 +29,6 @@ _CNN = _DIGITS | {
     "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
     "sampling": {"batch_size": 25},
 }
-_TEXT = """\
-The cost of [audits](audits.md), with one audit per round plus the extra audits at the end of a run.
-Softmax regression on the digits runs for 400 rounds with 10 devices, and a CNN for 60 rounds with
-13 devices. Each time is the mean of two runs."""
 
 
 def measure(quick: bool) -> Section:
@@ -50,7 +46,7 @@ def measure(quick: bool) -> Section:
                 milliseconds[audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
             rows.append((f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]))
     columns = ("", "ms per round without", "ms per round with", "ratio")
-    return Section("Audits", _TEXT, columns, rows)
+    return Section("Audits", columns, rows)
 
 
 def rounds_to_exclude_all(

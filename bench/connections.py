@@ -25,14 +25,6 @@ aggregator = {{ kind = "mean" }}
 step = {{ learning_rate = 1e-9 }}
 """
 
-_TEXT = f"""\
-Each device has its own gRPC connection on loopback, without TLS. It is a light client that fetches
-its data, sends a fingerprint, and replies with {_KEPT} constant values, which the server averages.
-All devices connect at once. After {_ROUNDS + 1} rounds, {_REJOINS} devices reconnect one by one,
-then all leave and return, and the run finishes. Times are the server's CPU time per device. Memory
-is the growth of the server's peak resident memory during the joins and rounds, per device. The
-number of devices is limited by `ulimit -n`, because each connection needs two file descriptors."""
-
 
 def measure(quick: bool) -> Section:
     """Measure a small and a large model, and as many devices as the system allows."""
@@ -47,7 +39,7 @@ def measure(quick: bool) -> Section:
     ]
     times = (f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return"))
     columns = ("devices", "model, bytes", *times, "memory, kB")
-    return Section("Many connections", _TEXT, columns, rows)
+    return Section("Many connections", columns, rows)
 
 
 async def measure_run(count: int, problem: str, dimension: int) -> list[float]:

@@ -26,15 +26,6 @@ _SPARSE = {
     "local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}},
 }
 _ROWS = ("CPU s per round", "CPU s for the whole run", "MB of results")
-_TEXT = f"""\
-{_DEVICES} device processes train all 82 million parameters of distilgpt2 (328 MB) for {_ROUNDS}
-rounds, with dense float32 in both directions, the mean and Nesterov momentum. The baseline is a
-[hand-written loop](../bench/fine_tuning.py) that uses `torch.distributed` with gloo and validates
-nothing. Gloo receives directly into tensors, while Python's gRPC copies every byte several times.
-All times are the server's CPU time; per-round times exclude the first and last rounds. Over the
-whole run, comlad also evaluates the model twice, computes a reference gradient and writes a
-checkpoint. With the `sparseloco` preset,
-devices send 0.16 bits per parameter; the baseline remains dense."""
 
 
 def measure(quick: bool) -> Section | str:
@@ -50,7 +41,7 @@ def measure(quick: bool) -> Section | str:
         ("CPU s per round, `sparseloco` preset", sparse, loop[0]),
     ]
     rows = [(label, ours, theirs, ours / theirs) for label, ours, theirs in results]
-    return Section("Full fine-tuning", _TEXT, ("", "over gRPC", "baseline", "ratio"), rows)
+    return Section("Full fine-tuning", ("", "over gRPC", "baseline", "ratio"), rows)
 
 
 def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:

@@ -31,12 +31,6 @@ _EXPERIMENT: dict[str, Any] = {
     "step": {"learning_rate": _RATE},
     "evaluation": {"every": 10**6, "samples": 200},  # only after the last round
 }
-_TEXT = f"""\
-{_DEVICES} devices, {_BYZANTINE} of them Byzantine, train a CNN with 431,080 parameters on
-Fashion-MNIST, with batch size {_BATCH}, NNM and the trimmed mean. The baseline computes the same
-{_DEVICES} gradients in a plain PyTorch loop on all cores, without communication or aggregation.
-ByzFL 0.0.11 runs its own training loop with the same model, batches and aggregator. The time with
-device processes is a mean that excludes {_WARMUP} warmup rounds; the other times are medians."""
 
 _Function = Callable[[], object]
 _Batches = list[tuple[Any, Any]]
@@ -67,7 +61,7 @@ def measure(quick: bool) -> Section | str:
     if byzfl:
         times["ByzFL"] = min(others[len(gradients) :])
     rows = [(name, 1e3 * seconds, seconds / baseline) for name, seconds in times.items()]
-    return Section("Neural networks", _TEXT, ("", "ms per round", "time / baseline"), rows)
+    return Section("Neural networks", ("", "ms per round", "time / baseline"), rows)
 
 
 def _gradient_loops(batches: _Batches) -> list[_Function]:

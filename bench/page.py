@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
-from textwrap import fill
 
 import numpy as np
 
@@ -17,10 +16,9 @@ Cell = str | int | float
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A heading, a paragraph that describes the setup, and a table."""
+    """A heading and a table. The paragraph that describes the setup is in docs/speed.md."""
 
     title: str
-    text: str
     columns: Sequence[str]
     rows: Sequence[Sequence[Cell]]
 
@@ -28,8 +26,14 @@ class Section:
         lines = [self.columns, ["---"] + ["--:"] * (len(self.columns) - 1)]
         lines += [[_format(cell) for cell in row] for row in self.rows]
         table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        text = fill(self.text, 100, break_long_words=False, break_on_hyphens=False)
-        return f"## {self.title}\n\n{text}\n\n{table}"
+        return f"## {self.title}\n\n{table}"
+
+
+def described(page: str, section: str) -> str:
+    """Insert the text that precedes the table of the page's section with the same heading."""
+    heading, _, table = section.partition("\n\n")
+    found = re.search(rf"(?ms)^{re.escape(heading)}\n.*?(?=^\|)", page)
+    return found[0] + table if found else section
 
 
 def with_section(page: str, section: str) -> str:

@@ -23,12 +23,6 @@ from comlad_deploy.processes import device_command, server_command
 from comlad_lab.split import split_data
 from comlad_server.result_files import write_experiment_file
 
-_TEXT = """\
-The cost of [`[privacy]`](privacy.md). The first two rows time one round of softmax regression on
-the digits with five devices, NNM and the trimmed mean. In the protected run, each device process
-draws secret noise and keeps a ledger. The last two rows give the CPU time for 512 images of 28×28
-pixels: one batch gradient without privacy, and clipped per-sample gradients with it."""
-
 _DEVICES = 5
 _RUN: dict[str, Any] = {
     "devices": {"count": _DEVICES, "tolerate": 1},
@@ -51,7 +45,7 @@ def measure(quick: bool) -> Section:
         with threadpool_limits(1):
             seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
     rows = [(name, 1e3 * bare, 1e3 * own, own / bare) for name, (bare, own) in seconds.items()]
-    return Section("Privacy", _TEXT, ("", "ms without", "ms with", "ratio"), rows)
+    return Section("Privacy", ("", "ms without", "ms with", "ratio"), rows)
 
 
 def _round_over_grpc(tables: dict[str, Any]) -> float:

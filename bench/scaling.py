@@ -15,23 +15,6 @@ _Tables = dict[str, Any]
 _PROCESSES = 4
 _RANDOM = {"kind": "random-sparsification", "keep": 0.01}
 
-_DEVICES_TEXT = f"""\
-Honest devices share {_PROCESSES} processes (`--per-process`), and therefore only {_PROCESSES}
-connections; [Many connections](#many-connections) gives each device its own. They train a linear
-model with 100 parameters. NNM is not used, because its cost grows with the square of the number of
-devices."""
-
-_MODELS_TEXT = f"""\
-{_PROCESSES} device processes on loopback solve a quadratic problem with the trimmed mean. The model
-is evaluated in every round, and no checkpoints are written. Times exclude the first round.
-The 2-bit rows use `chunk-quantization` on the uplink and `[downlink] bits = 2`; the other
-rows send the whole model on the downlink."""
-
-_MEMORY_TEXT = """\
-8 devices in 2 processes train a 400 MB float32 model with NNM, the trimmed mean and plain SGD.
-Dense updates total 3,200 MB, and NNM needs all of them at once; `comlad-server --spool DIR` keeps
-them in files instead. The peak is the server's resident memory, excluding the file cache."""
-
 
 def measure_many_devices(quick: bool) -> Section:
     """Compare 100 with 1000 devices."""
@@ -57,7 +40,7 @@ def measure_many_devices(quick: bool) -> Section:
             seconds = summary["wall_seconds"] / summary["rounds"]
             rows.append((label, count, 1e3 * seconds, 1e6 * seconds / count))
     columns = ("", "devices", "ms per round", "µs per device")
-    return Section("Many devices", _DEVICES_TEXT, columns, rows)
+    return Section("Many devices", columns, rows)
 
 
 def measure_large_models(quick: bool) -> Section:
@@ -78,7 +61,7 @@ def measure_large_models(quick: bool) -> Section:
         seconds = mean(server.round_seconds[1:])
         rows.append((label, devices, dimension, seconds, server.peak_memory / 1e6))
     columns = ("", "devices", "parameters", "s per round", "server's peak, MB")
-    return Section("Large models", _MODELS_TEXT, columns, rows)
+    return Section("Large models", columns, rows)
 
 
 def measure_memory(quick: bool) -> Section | str:
@@ -104,7 +87,7 @@ def measure_memory(quick: bool) -> Section | str:
             run(tables | method, 4, server, ("--checkpoint-every", "0", *options))
             rows.append((label, server.round_seconds[-1], server.peak_memory / 1e6))
     columns = ("", "second round, s", "server's peak, MB")
-    return Section("A hundred million parameters", _MEMORY_TEXT, columns, rows)
+    return Section("A hundred million parameters", columns, rows)
 
 
 def _experiment(devices: int, dimension: int) -> _Tables:

@@ -2,7 +2,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.page import Cell, Section, describe_machine, with_section
+from bench.page import Cell, Section, describe_machine, described, with_section
 
 PAGE = (Path(__file__).parents[2] / "docs" / "speed.md").read_text("utf-8")
 
@@ -14,10 +14,8 @@ def test_a_section_has_a_table_with_rounded_numbers() -> None:
         ("krum", 7, 999.7, 0.0345),
     ]
 
-    assert str(Section("Title", "The setup.", ("", "Q", "ms", "ratio"), rows)) == (
+    assert str(Section("Title", ("", "Q", "ms", "ratio"), rows)) == (
         """## Title
-
-The setup.
 
 |  | Q | ms | ratio |
 | --- | --: | --: | --: |
@@ -32,6 +30,13 @@ def test_replaces_one_section_and_keeps_the_others() -> None:
 
     assert with_section(page, "## A\n\nnew\n") == page.replace("old", "new")
     assert with_section(page, "## C\n\nnew\n") == page + "\n## C\n\nnew\n"
+
+
+def test_a_new_table_keeps_the_description_of_its_section() -> None:
+    page = "# Speed\n\n## A\n\nThe setup.\n\n| old |\n\nMeasured.\n\n## B\n\nMore.\n\n| kept |\n"
+
+    assert described(page, "## A\n\n| new |\n") == "## A\n\nThe setup.\n\n| new |\n"
+    assert described(page, "## C\n\n| new |\n") == "## C\n\n| new |\n"
 
 
 def test_every_section_names_its_machine_and_commit() -> None:
