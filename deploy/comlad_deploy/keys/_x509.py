@@ -48,11 +48,7 @@ def issue_authority(key: PrivateKey, now: datetime, validity: timedelta) -> x509
 
 
 def issue_certificate(
-    authority: Authority,
-    key: PublicKey,
-    identity: PeerIdentity,
-    now: datetime,
-    validity: timedelta,
+    authority: Authority, key: PublicKey, identity: PeerIdentity, now: datetime, validity: timedelta
 ) -> x509.Certificate:
     """Issue a TLS server or client certificate that expires no later than the CA certificate."""
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
@@ -142,11 +138,7 @@ def load_key(path: Path) -> PrivateKey:
 
 
 def _builder(
-    issuer: x509.Name,
-    subject: x509.Name,
-    key: PublicKey,
-    now: datetime,
-    validity: timedelta,
+    issuer: x509.Name, subject: x509.Name, key: PublicKey, now: datetime, validity: timedelta
 ) -> x509.CertificateBuilder:
     serial = int(fingerprint(key)[:19], 16) << SERIAL_RANDOM_BITS
     return (
