@@ -5,7 +5,7 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
 
-from bench import aggregators, audits, connections, fine_tuning, networks, privacy, scaling
+from bench import aggregators, audits, connections, fine_tuning, hostile, networks, privacy, scaling
 from bench.page import describe_machine, described, with_section
 
 _TOPICS = {
@@ -17,6 +17,7 @@ _TOPICS = {
     "fine-tuning": fine_tuning.measure,
     "aggregators": aggregators.measure,
     "audits": audits.measure,
+    "hostile": hostile.measure,
     "privacy": privacy.measure,
 }
 _SLOW = ("memory", "networks", "fine-tuning")

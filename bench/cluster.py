@@ -24,11 +24,13 @@ class WatchedServer:
         result_bytes: The size of the output directory, counting hard links once.
     """
 
+    address = ""
     closed = memory = peak_memory = result_bytes = 0
     round_seconds: Sequence[float] = ()
 
     def observe(self, event: dict[str, Any]) -> None:
         if event["event"] == "listening":
+            self.address = event["address"]
             children = psutil.Process().children()  # the devices have not started yet
             self._process = max(children, key=psutil.Process.create_time)
             self.cpu_seconds: dict[int, float] = {}

@@ -7,6 +7,7 @@ from typing import Any
 
 import psutil
 
+from bench.bare_loop import bare_round
 from bench.cluster import WatchedServer, run
 from bench.page import Section
 
@@ -44,7 +45,7 @@ def measure_many_devices(quick: bool) -> Section:
 
 
 def measure_large_models(quick: bool) -> Section:
-    """Compare several compressors."""
+    """Compare several compressors with the bare loop."""
     size = 10**5 if quick else 10**7
     cases: list[tuple[str, int, int, _Tables]] = [
         ("dense float64", 4, size, {"rounds": 5}),
@@ -57,10 +58,12 @@ def measure_large_models(quick: bool) -> Section:
     rows = []
     for label, devices, dimension, method in cases:
         server = WatchedServer()
-        run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
-        seconds = mean(server.round_seconds[1:])
-        rows.append((label, devices, dimension, seconds, server.peak_memory / 1e6))
-    columns = ("", "devices", "parameters", "s per round", "server's peak, MB")
+        summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
+        rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
+        down, up = (summary["bytes"][way]["message"] // rounds for way in ("down", "up"))
+        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1).wall
+        rows.append((label, devices, dimension, seconds, bare, server.peak_memory / 1e6))
+    columns = ("", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB")
     return Section("Large models", columns, rows)
 
 

@@ -1,0 +1,90 @@
+"""A baseline: a gRPC server and clients that exchange bytes in rounds and compute nothing.
+
+Like comlad, it sends 1 MiB chunks into reused buffers, and uses the same malloc settings.
+"""
+
+import asyncio
+import time
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from typing import Any, NamedTuple
+
+import grpc
+import grpc.aio
+import uvloop
+
+from comlad.process.allocator import keep_freed_memory, share_freed_memory
+
+_CHUNK = 2**20
+
+
+class Seconds(NamedTuple):
+    """The wall time of a round, and the server's CPU time for it."""
+
+    wall: float
+    server: float
+
+
+def bare_round(down: int, up: int, devices: int, rounds: int) -> Seconds:
+    """Time rounds in which each device process receives `down` bytes and returns `up` bytes."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        return process.submit(_server_main, down, up, devices, rounds).result()
+
+
+def _server_main(down: int, up: int, devices: int, rounds: int) -> Seconds:
+    keep_freed_memory()
+    if down >= 4 * _CHUNK:
+        share_freed_memory()
+    return uvloop.run(_serve(bytes(down), up, devices, rounds))
+
+
+def _device_main(port: int, up: int) -> None:
+    keep_freed_memory()
+    uvloop.run(_reply(port, bytes(up)))
+
+
+async def _serve(message: bytes, up: int, devices: int, rounds: int) -> Seconds:
+    barrier, clocks = asyncio.Barrier(devices), []
+
+    async def train(_: object, stream: Any) -> None:
+        buffer = bytearray()
+        for _ in range(1 + rounds):  # the first round is a warm-up
+            await _write(stream, message)
+            await _read(stream, buffer)
+            if await barrier.wait() == 0:
+                clocks.append((time.perf_counter(), time.process_time()))
+
+    server = grpc.aio.server()
+    handlers: Any = {"Train": grpc.stream_stream_rpc_method_handler(train)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Loop", handlers)])
+    port, loop = server.add_insecure_port("127.0.0.1:0"), asyncio.get_running_loop()
+    await server.start()
+    with ProcessPoolExecutor(devices, get_context("spawn")) as pool:
+        clients = [loop.run_in_executor(pool, _device_main, port, up) for _ in range(devices)]
+        await asyncio.gather(*clients)
+    await server.stop(None)
+    return Seconds(*((b - a) / rounds for a, b in zip(clocks[0], clocks[-1], strict=True)))
+
+
+async def _reply(port: int, reply: bytes) -> None:
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        stream: Any = channel.stream_stream("/Loop/Train")()
+        buffer = bytearray()
+        while await _read(stream, buffer):
+            await _write(stream, reply)
+
+
+async def _write(stream: Any, message: bytes) -> None:
+    """Send a message in chunks. A short chunk marks the end."""
+    for start in range(0, len(message) + 1, _CHUNK):
+        await stream.write(message[start : start + _CHUNK])
+
+
+async def _read(stream: Any, buffer: bytearray) -> int:
+    """Receive a message and return its size, which is 0 at the end of the stream."""
+    size = 0
+    while len(chunk := await stream.read() or b"") == _CHUNK:
+        buffer[size : size + _CHUNK] = chunk
+        size += _CHUNK
+    buffer[size:] = chunk
+    return len(buffer)
