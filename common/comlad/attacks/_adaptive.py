@@ -35,6 +35,8 @@ class _NormBounded:
 
     scale: float = 1.2
 
+    uses_gradients = True
+
     def __post_init__(self) -> None:
         require(0 < self.scale < np.inf, "scale", self.scale, "must be a positive number")
 
