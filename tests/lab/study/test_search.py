@@ -52,7 +52,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     defaults = {str(trial) for trial in results.trials if trial.is_default}
     harm = {label: trial.harm for trial in results.trials for label in trial.chosen_as}
     assert defaults == {*ATTACKS.kinds()} - {"shift"}
-    assert len(results.trials) == len(defaults) + 10
+    assert len(results.trials) == len(defaults) + 10 + 1  # and the sleeper attack
     assert harm["searched"] > harm["best default"]
     assert chosen(results)["searched"] in Report(results).page()
     assert [*search_rows(again)] == [*search_rows(results)]
@@ -66,6 +66,15 @@ def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
     results = search("", outcome)
 
     assert results.each("accuracy")["searched"].max() < 0.1  # 0.69 at the start
+
+
+def test_varies_the_schedule_only_against_audits(search: Searching) -> None:
+    tables = "budget = 16\n[axis.defence]\naudits = { audit.per_round = 1 }\nnone = {}"
+
+    trials = search(tables, lambda job: result(accuracy=[0, 1])).trials
+
+    scheduled = [trial.method["defence"] for trial in trials if "schedule" in trial.attack]
+    assert scheduled.count("audits") > scheduled.count("none") == 1  # the sleeper attack
 
 
 def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -> None:
