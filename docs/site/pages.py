@@ -101,8 +101,10 @@ def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosi
 
 def write_reference(directory: Path) -> None:
     """Write the pages of the library that the navigation has, which mkdocstrings fills."""
-    directory.mkdir()
+    directory.mkdir(exist_ok=True)
     for package in re.findall(r"reference/(\w+)\.md", (SITE / "zensical.toml").read_text("utf-8")):
+        if (ROOT / "docs/reference" / f"{package}.md").exists():
+            continue
         text = f"# comlad.{package}\n\n::: comlad.{package}\n"
         if package == "comlad":
             text = "# comlad\n\n::: comlad_lab.api\n"

@@ -38,8 +38,9 @@ class AttackOptions:
     """The keys of [attack] that every kind has.
 
     Args:
-        replaces: The point at which the attack applies; None selects `default_target`.
-        schedule: The rounds in which devices attack; None means all.
+        replaces: "update" replaces the vector that the estimator tracks. "message" replaces only
+            the message (default: "update", but "message" with error feedback into the model).
+        schedule: The rounds in which devices attack (default: all).
     """
 
     replaces: AttackTarget | None = None

@@ -29,6 +29,9 @@ class ExternalAttack:
 
     One process is started for each Byzantine device, with COMLAD_SERVER (HOST:PORT) and
     COMLAD_DEVICE (the device ID) in its environment. It must speak the protocol in proto/comlad/v1.
+
+    Args:
+        command: A program and its arguments, started once per Byzantine device; replaces `kind`.
     """
 
     command: tuple[str, ...]

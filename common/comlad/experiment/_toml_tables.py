@@ -68,6 +68,16 @@ _TABLES = (*_SETTINGS, *_COMPONENTS, "network")
 
 @dataclass(frozen=True)
 class _TopLevelKeys:
+    """The keys before the first table.
+
+    Args:
+        rounds: The number of training rounds.
+        name: The name of the run in reports, and of its default output directory, out/NAME.
+        seed: The seed of all random draws: Byzantine devices, tasks, masks, minibatches and data.
+        start_from: The initial model: the output directory of a run, or a .npy file. "{seed}" is
+            replaced with the seed (default: the problem's own initial model).
+    """
+
     rounds: int
     name: str = "experiment"
     seed: int = 0

@@ -107,7 +107,13 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A link fails at `from_s` for `for_s` seconds, and again every `every_s` seconds if set."""
+    """A link fails at `from_s` for `for_s` seconds, and again every `every_s` seconds if set.
+
+    Args:
+        from_s: The start, in seconds after the first round began.
+        for_s: The duration in seconds.
+        every_s: The period in seconds with which it repeats (default: it happens once).
+    """
 
     from_s: float
     for_s: float

@@ -77,6 +77,12 @@ class _Table:
 
 @dataclass(frozen=True, slots=True)
 class _TraceFile(_Table):
+    """A recorded capacity, used instead of a constant rate.
+
+    Args:
+        trace: The path of a trace file in Mahimahi's format.
+    """
+
     trace: str
 
 
@@ -87,7 +93,21 @@ class _OutageKeys(Outage, _Table):
 
 @dataclass(frozen=True, slots=True)
 class _LinkKeys(_Table):
-    """The keys of a device and its link. An omitted key is inherited."""
+    """The keys of a device and its link. An omitted key is inherited.
+
+    Args:
+        profile: A typical link, which sets `uplink`, `downlink` and `rtt_ms` unless they are given.
+        uplink: The rate to the server, such as "500kbit" or "1gbit" (default: "unlimited").
+        downlink: The rate from the server (default: "unlimited").
+        rtt_ms: The round-trip time of an idle link, in milliseconds (default: 0).
+        loss: The probability that a packet is lost, in each direction (default: 0).
+        queue_ms: The drop-tail queue, in milliseconds (default: `rtt_ms`, but at least 100).
+        outages: Periods in which the link drops all packets, while the device keeps computing.
+        compute_s: Seconds per gradient of one subset; a list has one time per device (default: 0).
+        compute_spread: Multiplies each device's time by exp(`compute_spread` · N(0, 1)).
+        compute_jitter: Multiplies each reply's time by a factor within 1 ± `compute_jitter`.
+        absences: Periods in which the device is switched off. In-process engine only.
+    """
 
     RENAMED: ClassVar = {
         **dict.fromkeys(("rtt", "latency", "delay"), "rtt_ms, the round-trip time in milliseconds"),
@@ -133,6 +153,12 @@ class _LinkKeys(_Table):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Group(_LinkKeys):
+    """Devices with different settings. Groups inherit from [network], and must not overlap.
+
+    Args:
+        devices: The IDs of the group's devices, as a list or in the form "0-2,5".
+    """
+
     devices: str | int | tuple[int, ...]
 
     def ids(self) -> tuple[int, ...]:
@@ -142,6 +168,14 @@ class _Group(_LinkKeys):
 
 @dataclass(frozen=True, slots=True)
 class _ServerKeys(_Table):
+    """The server's own link, which all devices share.
+
+    Args:
+        egress: The rate at which the server sends (default: "unlimited").
+        ingress: The rate at which the server receives (default: "unlimited").
+        outages: Periods in which the link drops all packets.
+    """
+
     RENAMED: ClassVar = dict.fromkeys(
         ("uplink", "downlink"), "egress for the rate at which the server sends, and ingress"
     )
@@ -156,6 +190,15 @@ class _ServerKeys(_Table):
 
 @dataclass(frozen=True, slots=True)
 class _NetworkKeys(_LinkKeys):
+    """The keys of [network] itself.
+
+    Args:
+        server: The server's own link.
+        congestion: The hosts' default TCP congestion control (default: that of this machine).
+        attackers: When Byzantine devices reply in the in-process engine: "first", "last", or like
+            "honest" devices (default: "honest").
+    """
+
     server: _ServerKeys | None = None
     congestion: str | None = None
     attackers: Literal["honest", "first", "last"] | None = None

@@ -24,7 +24,13 @@ from comlad.problems._neural_network import NeuralNetwork, importing_extra, sett
 
 @dataclass(frozen=True, slots=True)
 class Lora:
-    """Low-rank adapters (Hu et al., ICLR 2022): a frozen weight W acts as W + (α / r) B A."""
+    """Low-rank adapters (Hu et al., ICLR 2022): a frozen weight W acts as W + (α / r) B A.
+
+    Args:
+        rank: r, the rank of the adapters.
+        alpha: α, the scale of the adapters (default: twice the rank).
+        targets: The names of the adapted layers, or "all" (default: peft's choice).
+    """
 
     rank: int = 8
     alpha: float | None = None
