@@ -56,7 +56,7 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fchmod(descriptor, mode)
+            os.chmod(draft, mode)
             os.fsync(descriptor)
         Path(draft).replace(path)
     finally:

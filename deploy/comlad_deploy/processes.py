@@ -21,6 +21,7 @@ from comlad.config import require, write_ids
 from comlad.engine import Devices, process_groups
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
+from comlad.process.portability import require_posix
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.files import write_file
@@ -77,6 +78,7 @@ async def run_processes(
         keys: The directory of `comlad keys`; enables mutual TLS.
         strict: As for `ScriptFailures`.
     """
+    check_platform()
     experiment = prepared.experiment
     devices = _device_commands(prepared, per_process, directory, state, keys)
     ids = [device.ids for device in devices]
@@ -100,6 +102,11 @@ async def run_processes(
             summary |= summarize(network.measure(), ids, summary, records)
             write_file(directory / "summary.json", json.dumps(summary, indent=2) + "\n")
     return summary
+
+
+def check_platform() -> None:
+    """Raise ConfigError unless `run_processes` can stop its processes without losing results."""
+    require_posix('the engine "processes"', 'use the engine "inprocess" (--engine inprocess)')
 
 
 def device_processes(experiment: Experiment, per_process: int = 1) -> tuple[_Groups, _Groups]:

@@ -179,6 +179,8 @@ def run_prepared(
         keys: The directory of `comlad keys`; enables mutual TLS between the processes.
         strict: End the run if the training script of any device fails.
     """
+    if dashboard:
+        Dashboard.check_platform()  # before anything is written
     resume, resume_from, every = astuple(checkpoint_options)
     if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
         logger.warning("the run in %s has already finished; keeping its results", directory)

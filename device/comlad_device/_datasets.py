@@ -23,6 +23,7 @@ logger = logging.getLogger(__name__)
 
 # Twice the largest protobuf message. Each file counts as at least 1 MiB, which bounds their number.
 _MAX_CACHE_BYTES, _MIN_FILE_BYTES = 2**32, 2**20
+_NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-([0-9]+)")
 
 
@@ -88,7 +89,7 @@ class Datasets:
                 raise OSError(f"it exceeds the cache's limit of {_MAX_CACHE_BYTES} bytes")
             self._cache.mkdir(0o700, parents=True, exist_ok=True)
             self._file = self._cache / self._name
-            flags = os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW
+            flags = os.O_RDONLY | os.O_CREAT | _NO_FOLLOW
             with os.fdopen(os.open(self._file, flags, 0o600), "rb") as file:
                 self._received += file.read(size)
             with suppress(OSError):  # a read-only cache can still be read
@@ -102,7 +103,7 @@ class Datasets:
         if self._file is None:
             return
         try:
-            with os.fdopen(os.open(self._file, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+            with os.fdopen(os.open(self._file, os.O_WRONLY | _NO_FOLLOW), "wb") as file:
                 file.write(self._received[file.seek(0, os.SEEK_END) :])
         except FileNotFoundError:
             pass  # another process has evicted it

@@ -9,7 +9,6 @@ released unless the process is killed.
 """
 
 import argparse
-import fcntl
 import json
 import logging
 import math
@@ -22,6 +21,7 @@ from pathlib import Path
 from comlad.config import DEVICE_ID, read_fields, require
 from comlad.errors import ConfigError, ErrorCode
 from comlad.privacy import NO_REPORTS, check_guarantee, epsilon_of, mu_of
+from comlad.process.portability import lock, sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -104,23 +104,23 @@ class Ledger:
         self._planned = 0  # the planned number of rounds of the current run
         self._ahead = 0  # rounds reserved on disk but not yet counted in `_entries`
         with self._writing(), ExitStack() as on_error:
-            self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-            on_error.callback(self.close)
+            self._file = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+            on_error.callback(os.close, self._file)
             if not path.is_file():
                 raise self._error("is not a regular file", "unwritable")
             try:
-                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                on_error.enter_context(lock(path))
             except BlockingIOError as error:
                 raise self._error("is in use by a different process", "unavailable") from error
             self._entries = self._read()
-            _sync_directory(path.resolve().parent)
-            on_error.pop_all()
+            sync_directory(path.resolve().parent)
+            self._open_files = on_error.pop_all()
         if not self._entries:  # a mistyped or relative path would silently reset the budget
             message = "%s is a new ledger; make sure that this data does not already have one"
             logger.warning(message, path.absolute())
 
     def close(self) -> None:
-        os.close(self._file)
+        self._open_files.close()
 
     def settle(self) -> None:
         """Release the unused reserved rounds, if the file is writable."""
@@ -209,7 +209,8 @@ class Ledger:
         assert len(data) == _LINE_BYTES
         self._check_file()
         with self._writing():
-            if os.pwrite(self._file, data, line * _LINE_BYTES) < len(data):
+            os.lseek(self._file, line * _LINE_BYTES, os.SEEK_SET)
+            if os.write(self._file, data) < len(data):
                 os.ftruncate(self._file, len(self._entries) * _LINE_BYTES)
                 raise self._error("cannot be written (the disk is full)", "unwritable")
             os.fsync(self._file)
@@ -230,12 +231,3 @@ class Ledger:
     def _error(self, problem: str, code: ErrorCode) -> ConfigError:
         message = f"the ledger {self._path} {problem}, so no updates are sent"
         return ConfigError(message, key="--ledger", code=code)
-
-
-def _sync_directory(path: Path) -> None:
-    """Sync a directory, so that a new file in it survives a power failure."""
-    directory = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

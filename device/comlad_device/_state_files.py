@@ -5,7 +5,6 @@ replaced after they are complete and before the reply is sent. Large vectors are
 so the states of earlier rounds use no memory.
 """
 
-import fcntl
 import json
 import logging
 import os
@@ -22,6 +21,7 @@ from numpy.typing import NDArray
 from comlad.engine import DeviceState, DeviceStates, StateHistory
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
+from comlad.process.portability import lock, sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -44,11 +44,9 @@ class StateFiles:
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
         self.directory.mkdir(0o700, parents=True, exist_ok=True)  # states can leak private data
-        self._handle = os.open(self.directory, os.O_RDONLY)
         try:
-            fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock = lock(self.directory)
         except BlockingIOError as error:
-            self.close()
             message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error
         self._vectors: dict[str, NDArray[Any]] = {}  # by file name
@@ -93,7 +91,7 @@ class StateFiles:
             with self._new_file("draft") as file:
                 file.write(json.dumps(history.to_json(name_of)).encode())
             (self.directory / "draft").replace(self.directory / _INDEX)
-            os.fsync(self._handle)
+            sync_directory(self.directory)
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
@@ -105,14 +103,15 @@ class StateFiles:
         with suppress(OSError):
             for path in self.directory.iterdir():
                 if path.name not in used:
-                    path.unlink()
+                    with suppress(PermissionError):  # on Windows, while it is still mapped
+                        path.unlink()
 
     def delete(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def close(self) -> None:
         """Release the directory lock."""
-        os.close(self._handle)
+        self._lock.close()
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from threadpoolctl import threadpool_limits
-from uvloop import new_event_loop
 
 from comlad.config import (
     OptionParser,
@@ -36,6 +35,11 @@ from comlad_device.script import ScriptError, ScriptProcess
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
+
+try:
+    from uvloop import new_event_loop
+except ImportError:  # uvloop does not support Windows
+    from asyncio import new_event_loop  # type: ignore[assignment]
 
 logger = logging.getLogger(__name__)
 

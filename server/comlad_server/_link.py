@@ -7,8 +7,6 @@ import socket
 import sys
 from collections.abc import Collection, Iterable, Iterator
 
-import psutil
-
 from comlad.errors import ConfigError
 from comlad.process.tcp import normalize_address
 from comlad.runs import Traffic
@@ -64,6 +62,8 @@ class LinkCounter:
 
 def _read_counters() -> dict[str, Traffic]:
     """The traffic of each interface since it was created."""
+    import psutil  # only --count-link needs it
+
     return {
         name: Traffic(io.bytes_recv, io.bytes_sent, io.packets_recv, io.packets_sent)
         for name, io in psutil.net_io_counters(pernic=True, nowrap=False).items()
@@ -72,6 +72,8 @@ def _read_counters() -> dict[str, Traffic]:
 
 def _find_interface(address: str, peer: str) -> str | None:
     """The interface with this address; None if it is ambiguous or the peer is local."""
+    import psutil
+
     owners: dict[str, set[str]] = {}
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:

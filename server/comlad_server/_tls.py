@@ -1,6 +1,7 @@
 """Mutual TLS: the server's credentials and the identities of its peers."""
 
 import logging
+import os
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +44,7 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
     """Load the credentials from a directory; they are reloaded when the files change."""
     keys = read_keys(directory, SERVER)
     configuration, path = _checked_configuration(keys), keys.directory / "key.pem"
-    if (mode := path.stat().st_mode & 0o777) & 0o004:
+    if (mode := path.stat().st_mode & 0o777) & 0o004 and os.name == "posix":
         text = "every user of this host can read %s (mode %o); run chmod 600 on it"
         logger.warning(text, path, mode)
     return grpc.dynamic_ssl_server_credentials(

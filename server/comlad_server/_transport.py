@@ -4,7 +4,6 @@ They were tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores u
 """
 
 import logging
-import resource
 
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
@@ -68,6 +67,10 @@ def connection_limit(prepared: Prepared) -> int:
     Some descriptors are reserved, so that the server can always write its results.
     """
     wanted = prepared.experiment.devices.count + _MORE_CONNECTIONS
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit
+        return wanted
     files = _FILES_PER_CONNECTION * wanted + _OTHER_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < files:

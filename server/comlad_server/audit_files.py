@@ -35,9 +35,10 @@ from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.method import Method
+from comlad.process.portability import sync_directory
 from comlad.rng import device_key
 from comlad.runs import Finding, RoundRecord, reading
-from comlad_server.checkpoint_files import replacing, sync_directory
+from comlad_server.checkpoint_files import replacing
 
 AUDITS = "audits"
 

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
+from comlad.process.portability import sync_directory
 
 _FORMAT = 6
 _HEADER, _MODEL = "header", "model"
@@ -100,7 +101,9 @@ def drop_sent_model(directory: Path, rounds: int) -> None:
     with suppress(OSError), np.load(path, allow_pickle=False) as members:
         kept = [name for name in members.files if not name.startswith("downlink/")]
         if kept != members.files:
-            _write_arrays(path, {name: members[name] for name in kept})
+            arrays = {name: members[name] for name in kept}
+            members.close()  # Windows cannot replace an open file
+            _write_arrays(path, arrays)
 
 
 def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> None:
@@ -124,15 +127,6 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
 def list_checkpoints(directory: Path) -> list[Path]:
     """List the checkpoints in a directory, newest first."""
     return sorted(directory.glob(f"round-{'[0-9]' * 10}.npz"), reverse=True)
-
-
-def sync_directory(directory: Path) -> None:
-    """Flush the entries of a directory to disk."""
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:

@@ -23,6 +23,7 @@ from comlad.experiment import (
     with_earlier_scales,
 )
 from comlad.problems import Data
+from comlad.process.portability import sync_directory
 from comlad.process.signals import POSTPONE_EXIT
 from comlad.runs import ByteCount, Totals
 from comlad.session import Snapshot
@@ -33,7 +34,6 @@ from comlad_server.checkpoint_files import (
     list_checkpoints,
     read_checkpoint,
     remove_checkpoint,
-    sync_directory,
     write_checkpoint,
 )
 

@@ -9,7 +9,6 @@ from dataclasses import fields
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
-from uvloop import new_event_loop
 
 from comlad.config import OptionParser, add_change_options
 from comlad.engine import describe_participants
@@ -32,6 +31,11 @@ from comlad.process.congestion import add_congestion_option
 from comlad.process.grpc_settings import add_keepalive_options, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.memory import spool_to
+
+try:
+    from uvloop import new_event_loop
+except ImportError:  # uvloop does not support Windows
+    from asyncio import new_event_loop  # type: ignore[assignment]
 
 logger = logging.getLogger(__name__)
 

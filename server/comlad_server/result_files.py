@@ -1,6 +1,5 @@
 """Write the result files of a run; see docs/results.md."""
 
-import fcntl
 import json
 import logging
 import os
@@ -23,6 +22,7 @@ from comlad.experiment import Experiment, Prepared, write_experiment
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.problems import NO_BUFFERS, Objective
+from comlad.process.portability import lock
 from comlad.runs import RoundRecord, Totals, read_summary
 from comlad.session import Session
 from comlad_server.audit_files import encode_record, last_link, remove_audits
@@ -73,9 +73,13 @@ class Results(AbstractContextManager["Results"]):
         self.earlier_summary: Mapping[str, Any] | None = None  # of the run that is resumed
         with _writing_to(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
-            self._rounds = (directory / "rounds.jsonl").open("ab+", buffering=0)
-            on_error.callback(self.close)
-            self._lock()
+            path = directory / "rounds.jsonl"
+            self._rounds = on_error.enter_context(path.open("ab+", buffering=0))
+            try:
+                on_error.enter_context(lock(path))
+            except BlockingIOError as error:
+                message = f"another run is writing to {directory}; choose a different --out"
+                raise ConfigError(message, key="--out", code="unavailable") from error
             if not overwrite:
                 check_no_results(directory, resumed, resume=resume)
             file = directory / "experiment.toml"
@@ -102,14 +106,14 @@ class Results(AbstractContextManager["Results"]):
             _remove_export(directory / EXPORTED)
             _remove_export(directory / BEST)
             write_experiment_file(directory, experiment)
-            on_error.pop_all()
+            self._open_files = on_error.pop_all()
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
-        self._rounds.close()
+        self._open_files.close()
 
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
@@ -173,14 +177,6 @@ class Results(AbstractContextManager["Results"]):
             if contents:
                 with _name_in_error(path := self.directory / name), replacing(path) as file:
                     file.write(json.dumps(contents, indent=2).encode() + b"\n")
-
-    def _lock(self) -> None:
-        """Lock the directory against other runs until the file is closed."""
-        try:
-            fcntl.flock(self._rounds, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            message = f"another run is writing to {self.directory}; choose a different --out"
-            raise ConfigError(message, key="--out", code="unavailable") from error
 
     def _read_earlier_traffic(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""

@@ -61,11 +61,11 @@ class SideProcess:
         if self._process is not None:
             self._process.wait()
 
-    def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Signal the process if it is still running; its exit then does not count as a failure."""
+    def kill(self, number: signal.Signals | None = None) -> None:
+        """Kill or signal the process if it is running; its exit then is not a failure."""
         if self._process is not None and self._process.poll() is None:
             self._is_killed = True
-            self._process.send_signal(number)
+            self._process.send_signal(number or signal.SIGKILL)
 
     def end(self, timeout_s: float) -> str:
         """Tell the process that the run is over, and wait for it; returns its stdout."""

@@ -6,12 +6,13 @@ computation. A thread therefore reads the signals from the interpreter's wakeup 
 
 import os
 import signal
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
-_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 # The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
 _STOP_S, _CLEAN_UP_S = 8.0, 1.0
 # This long after Ctrl-C, mention that a second Ctrl-C exits immediately.
@@ -30,7 +31,7 @@ def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterato
     before = {
         number: signal.signal(number, lambda number, _: handler(number))
         for number in _SIGNALS
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
+        if number.name != "SIGHUP" or signal.getsignal(number) != signal.SIG_IGN
     }
     try:
         yield
@@ -58,9 +59,12 @@ def exit_in_time(
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
-    _reset_signals_after_fork()
-    reader, writer = os.pipe()
-    os.set_blocking(writer, False)
+    if hasattr(os, "register_at_fork"):
+        _reset_signals_after_fork()
+    reader, sender = socket.socketpair()  # Windows does not accept a pipe as the wakeup descriptor
+    reader.setblocking(True)
+    sender.setblocking(False)
+    writer = sender.detach()
     deadline = _Deadline(status, report, stop)
     Thread(target=deadline.read_signals, args=(reader,), daemon=True).start()
     before, is_interrupted = signal.set_wakeup_fd(writer), False
@@ -72,7 +76,7 @@ def exit_in_time(
     finally:
         if not is_interrupted and not deadline.has_begun:
             signal.set_wakeup_fd(before)
-            os.close(writer)
+            socket.close(writer)
 
 
 class _Deadline:
@@ -85,9 +89,9 @@ class _Deadline:
         self.has_begun = False
         self._exiting = Lock()
 
-    def read_signals(self, descriptor: int) -> None:
-        with open(descriptor, "rb", buffering=0) as numbers:
-            while byte := numbers.read(1):
+    def read_signals(self, numbers: socket.socket) -> None:
+        with numbers:
+            while byte := numbers.recv(1):
                 if byte[0] in _SIGNALS:
                     self._receive(signal.Signals(byte[0]))
 

@@ -8,7 +8,6 @@ of this process do not accumulate, and all of them are visible as late deliverie
 import heapq
 import itertools
 import os
-import resource
 import select
 import socket
 import struct
@@ -200,6 +199,8 @@ def main() -> None:
     with suppress(OSError):  # only root may raise its priority
         os.nice(-10)
         Path("/proc/self/autogroup").write_text("-10")  # this process has its own session
+    import resource  # not at the top, because Windows imports this module too
+
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with Connection(0) as control, suppress(EOFError, ConnectionError):

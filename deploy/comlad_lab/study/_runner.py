@@ -15,6 +15,7 @@ from comlad.experiment import experiment_warnings
 from comlad.process.cores import available_cores
 from comlad_deploy.files import writing
 from comlad_deploy.namespaces import check_requirements
+from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
 from comlad_lab.study._confounds import confounds
@@ -63,6 +64,8 @@ class Runner:
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
         self._study, self._options = study, options
+        if study.engine == "processes":
+            check_platform()
         if options.on is not None and study.engine == "processes":
             raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
         self._store = Store(out / "runs")

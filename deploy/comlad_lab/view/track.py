@@ -13,6 +13,7 @@ from typing import Any
 
 from comlad.config import read_toml
 from comlad.errors import ConfigError
+from comlad.process.portability import require_posix
 from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading
 from comlad_lab.view.trackers import Kind, TrackedRun, check_installed, open_tracker
 from comlad_server.side_process import SideProcess, run_side_process
@@ -60,6 +61,8 @@ def tracked(
     event: until then, the directory may still contain an earlier run.
     """
     process: SideProcess | None = None
+    if kind is not None:
+        require_posix("--track", f"run comlad track DIR --to {kind} separately instead")
 
     def start() -> None:
         nonlocal process

@@ -44,7 +44,10 @@ class Channel:
     @classmethod
     def connect(cls, invitation: str) -> "Channel":
         key, _, address = invitation.partition(" ")
-        return cls(Client(address, authkey=bytes.fromhex(key)))
+        place = json.loads(address)  # a path, or a host and a port without Unix sockets
+        return cls(
+            Client(place if isinstance(place, str) else tuple(place), authkey=bytes.fromhex(key))
+        )
 
     def send(self, event: str, *vectors: Array, **fields: Any) -> None:
         sizes = [(vector.dtype.name, len(vector)) for vector in vectors]
@@ -69,4 +72,4 @@ class Channel:
 def listen() -> tuple[Listener, str]:
     """Create a local socket or pipe, and an invitation with its address and its secret key."""
     listener = Listener(authkey=(key := os.urandom(16)))
-    return listener, f"{key.hex()} {listener.address}"
+    return listener, f"{key.hex()} {json.dumps(listener.address)}"

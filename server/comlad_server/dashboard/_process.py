@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import SERVER, check_address, is_loopback, read_keys, split_address
+from comlad.process.portability import require_posix
 from comlad_server._transport import cannot_listen
 from comlad_server.side_process import SideProcess
 
@@ -42,6 +43,7 @@ class Dashboard:
     """
 
     def __init__(self, address: str, keys: Path | None = None, is_public: bool = False) -> None:
+        self.check_platform()
         check_address("--page", address)
         self._listener = listening(address)
         host, port = address.rpartition(":")[0], self._listener.getsockname()[1]
@@ -56,6 +58,10 @@ class Dashboard:
         self.url = f"{scheme}://{host}:{port}/{token and f'?token={token}'}"
         self._process: SideProcess | None = None
         self._is_over = self._exit_now = False
+
+    @staticmethod
+    def check_platform() -> None:
+        require_posix("the live dashboard", "use comlad report DIR after the run instead")
 
     def start(
         self,

@@ -4,6 +4,7 @@ from pathlib import Path
 from textwrap import fill
 
 from comlad.config import require
+from comlad.process.portability import require_posix
 from comlad_lab.study import Changes, RunOptions, study_file
 from comlad_lab.study._command import finish_study
 from comlad_lab.study._runner import Runner
@@ -12,6 +13,7 @@ from comlad_server.dashboard import write_page
 
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
+    require_posix("comlad demo", "run comlad study demo.toml --engine inprocess instead")
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
     study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True)

@@ -1,0 +1,54 @@
+"""Operations that differ on systems without the POSIX interfaces, such as Windows."""
+
+import io
+import os
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+from comlad.errors import ConfigError
+
+
+def require_posix(feature: str, fix: str) -> None:
+    """Raise ConfigError unless the system can signal child processes and pass sockets to them."""
+    if not hasattr(os, "killpg"):
+        message = f"{feature} requires Linux, macOS or WSL; {fix}"
+        raise ConfigError(message, code="unavailable")
+
+
+def lock(path: Path) -> ExitStack:
+    """Lock an existing file or directory until the result is closed or the process exits.
+
+    Raises:
+        BlockingIOError: The path is already locked.
+    """
+    with ExitStack() as stack:
+        try:
+            import fcntl
+        except ImportError:
+            from filelock import FileLock, Timeout
+
+            try:  # a separate file, because a lock on Windows also blocks readers
+                stack.enter_context(FileLock(f"{path.resolve()}.lock", 0, thread_local=False))
+            except Timeout as error:
+                raise BlockingIOError(str(error)) from error
+        else:
+            stack.callback(os.close, descriptor := os.open(path, os.O_RDONLY))
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return stack.pop_all()
+
+
+def sync_directory(directory: Path) -> None:
+    """Flush the entries of a directory to disk, if the system can open directories."""
+    if hasattr(os, "O_DIRECTORY"):
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def escape_unencodable_output() -> None:
+    """Escape characters such as ε if stdout cannot encode them, as in a pipe on Windows."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
