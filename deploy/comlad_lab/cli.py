@@ -3,12 +3,14 @@
 import argparse
 import logging
 import sys
+from pathlib import Path
 
 import comlad
 from comlad.config import OptionParser
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import configure_grpc
+from comlad.process.portability import escape_unencodable_output
 from comlad.process.signals import exit_in_time
 from comlad_lab.commands import COMMANDS
 
@@ -17,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command. The exit status is 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
+    escape_unencodable_output()
     options = vars(_parser().parse_args(arguments))
     logging.basicConfig(level=options.pop("log_level").upper(), format="comlad: %(message)s")
     configure_grpc()
@@ -37,6 +40,18 @@ def main(arguments: list[str] | None = None) -> None:
         print(f"comlad: {reason}", file=sys.stderr)
         status = getattr(error, "status", 1) if isinstance(error, ComladError) else 1
         sys.exit(2 if isinstance(error, ConfigError) else status)
+
+
+def completion_script(shell: str) -> str:
+    """`comlad completion`: a script that completes commands, options, choices and paths."""
+    import shtab
+
+    parser = _parser()
+    (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
+    for action in (each for command in commands.values() for each in command._actions):
+        if not action.choices and (action.type is Path or not action.option_strings):
+            action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
+    return str(shtab.complete(parser, shell))
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,4 +1,4 @@
-"""The commands that inspect runs and components: report, verify, page, track, watch and list."""
+"""The commands that inspect runs, components and options, such as report, verify and list."""
 
 from pathlib import Path
 
@@ -94,4 +94,13 @@ LIST = Command(
         JSON,
         flag("--markdown", "print the reference page docs/algorithms.md"),
     ],
+)
+
+COMPLETION = Command(
+    "completion",
+    "comlad_lab.cli:completion_script",
+    "print a script for tab completion",
+    'Print a completion script. For bash, add eval "$(comlad completion bash)" to ~/.bashrc.',
+    [option("shell", None, "the shell", choices=("bash", "zsh", "tcsh"))],
+    packages=("shtab",),
 )
