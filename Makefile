@@ -9,10 +9,15 @@ TORCH ?= 2.13.0
 TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
 FLWR ?= 1.42.0
 NVFLARE ?= 2.9.0
-SOURCES := pyproject.toml $(wildcard proto/*.py proto/comlad/v1/*.proto)
+# The tested versions of all packages except PyTorch. make CONSTRAINTS= installs the newest ones.
+CONSTRAINTS ?= constraints.txt
+INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
+TESTS ?= tests
+SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
-  audits audit-trials bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean
+  audits audit-trials bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean \
+  constraints coverage dist hooks proto-baseline reference
 
 help:
 	@echo "make demo    compare four defences against three Byzantine devices"
@@ -25,7 +30,13 @@ help:
 	@echo "make flower-test   Flower strategy tests (installs Flower into $(VENV)-flower)"
 	@echo "make nvflare-test  NVFlare aggregator tests (installs NVFlare into $(VENV)-flower)"
 	@echo "make cluster-test  Compose and Kubernetes tests (several minutes, needs Docker)"
-	@echo "make check   check formatting, lint, types and import layers"
+	@echo "make check   check formatting, lint, types, import layers and the .proto files"
+	@echo "make hooks   run the quick checks before every commit (pre-commit)"
+	@echo "make coverage      measure the coverage of make test, or of TESTS=PATH"
+	@echo "make reference     regenerate the reference pages and the JSON Schema"
+	@echo "make constraints   add new dependencies to constraints.txt; UPGRADE=1 updates all"
+	@echo "make proto-baseline  accept the current .proto files as the baseline of make check"
+	@echo "make dist    build and check the wheel and the sdist in dist/"
 	@echo "make docs    build the documentation site in out/site/html/index.html"
 	@echo "make fuzz    send a million mutated messages: two minutes"
 	@echo "make robustness    write docs/robustness: ten minutes"
@@ -75,11 +86,47 @@ nvflare-test: $(VENV)-flower/.nvflare
 cluster-test: $(VENV)/.dev
 	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py tests/deploy/test_kubernetes_cluster.py
 
-check: $(VENV)/.dev
+check: $(VENV)/.checks
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
+	$(BIN)/buf lint proto
+	$(BIN)/buf breaking proto --against proto/baseline.binpb
+
+hooks: $(VENV)/.checks
+	$(BIN)/pre-commit install
+
+# Run this at a release, and when the protocol version is raised for an incompatible change.
+proto-baseline: $(VENV)/.checks
+	$(BIN)/buf build proto --exclude-source-info --output proto/baseline.binpb
+
+coverage: $(VENV)/.dev
+	rm -rf out/coverage
+	$(BIN)/coverage run -m pytest -n 2 --dist worksteal $(TESTS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage report
+	$(BIN)/coverage html --directory out/coverage/html
+
+reference: $(VENV)/.dev
+	$(BIN)/python docs/site/configuration.py
+	$(BIN)/python docs/site/compatibility.py > docs/compatibility.md
+	$(BIN)/comlad list --markdown > docs/algorithms.md
+
+# One resolution for all platforms and Python versions. PyTorch and its dependencies are left out,
+# because its builds differ between platforms; TORCH above selects its version.
+constraints: $(VENV)/.python
+	$(BIN)/python -m pip install --quiet uv
+	echo "torch; python_version < '3'" | $(BIN)/uv pip compile pyproject.toml --quiet --universal \
+	  --python-version 3.11 --extra lab --extra models --overrides - --no-annotate \
+	  $(addprefix --group ,dev checks docs release) $(if $(UPGRADE),--upgrade) \
+	  --custom-compile-command "make constraints" --output-file constraints.txt
+
+dist: $(VENV)/.python
+	$(BIN)/python $(INSTALL) --group release
+	rm -rf dist
+	$(BIN)/python -m build
+	$(BIN)/twine check --strict dist/*
 
 # Run this on an idle machine.
 bench: $(VENV)/.bench
@@ -126,7 +173,7 @@ stragglers: $(VENV)/.torch
 	  fashion-classes fashion-single) --out docs/stragglers
 
 tables: $(VENV)/.dev
-	$(BIN)/python -m pip install --quiet --group tables
+	$(BIN)/python $(INSTALL) --group tables
 	$(BIN)/python -m bench.real_tables docs/tables
 
 reproduction: $(VENV)/.lab
@@ -156,15 +203,19 @@ $(VENV)/.python:
 
 # Installing also generates the protobuf code.
 $(VENV)/.lab: $(VENV)/.python $(SOURCES)
-	$(BIN)/python -m pip install --quiet --editable ".[lab]"
+	$(BIN)/python $(INSTALL) --editable ".[lab]"
 	@touch $@
 
 $(VENV)/.dev: $(VENV)/.lab
-	$(BIN)/python -m pip install --quiet --group dev
+	$(BIN)/python $(INSTALL) --group dev
+	@touch $@
+
+$(VENV)/.checks: $(VENV)/.dev
+	$(BIN)/python $(INSTALL) --group checks
 	@touch $@
 
 $(VENV)/.torch: $(VENV)/.dev
-	$(BIN)/python -m pip install --quiet --editable ".[models]" torch==$(TORCH)
+	$(BIN)/python $(INSTALL) --editable ".[models]" torch==$(TORCH)
 	@touch $@
 
 $(VENV)-timm/.installed: $(SOURCES)
@@ -194,10 +245,10 @@ $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
 	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile safetensors torch==2.4.1
 	@touch $@
 
-$(VENV)-docs/.installed: $(VENV)/.python pyproject.toml
+$(VENV)-docs/.installed: $(VENV)/.python pyproject.toml $(CONSTRAINTS)
 	$(PYTHON) -m venv $(VENV)-docs
 	$(VENV)-docs/bin/python -m pip install --quiet --upgrade "pip>=25.1"
-	$(VENV)-docs/bin/python -m pip install --quiet --group docs
+	$(VENV)-docs/bin/python $(INSTALL) --group docs
 	@touch $@
 
 # Skip ByzFL's dependencies, which only its plots and its benchmark need.

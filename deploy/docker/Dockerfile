@@ -6,6 +6,8 @@
 # its small CPU-only build. EXTRAS=lab,models also adds transformers and peft. A read-only container
 # needs the model in a mounted directory, or HF_HOME on a volume.
 #
+# constraints.txt pins the installed packages, except PyTorch and its own dependencies.
+#
 # The base can be any image with Python 3.11 or newer, venv and pip. pip's settings are build
 # arguments, and do not appear in any layer of the final image.
 ARG PYTHON_IMAGE=python:3.12-slim
@@ -28,12 +30,14 @@ ARG PIP_TRUSTED_HOST
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /src
 COPY --from=requirements /build.txt /run.txt ./
+COPY constraints.txt ./
 # Remove tests, headers and extension sources. Precompile the Python files, which a read-only container
 # would otherwise compile at every start. Errors are ignored: some of PyTorch's .py files are templates.
 RUN python3 -m venv /opt/build && python3 -m venv --without-pip /opt/comlad \
  && /opt/build/bin/python -m pip install --quiet --upgrade "pip>=25.1" \
  && /opt/build/bin/python -m pip install --quiet -r build.txt \
  && /opt/build/bin/python -m pip --python /opt/comlad install --quiet --no-compile -r run.txt \
+      --constraint constraints.txt \
  && cd /opt/comlad/lib/python3*/site-packages \
  && find . -type d '(' -name tests -o -name test -o -name sample_data ')' -prune -exec rm -rf {} + \
  && find . -type f '(' -name '*.pyi' -o -name '*.pyx' -o -name '*.pxd' -o -name '*.h' \
@@ -56,7 +60,7 @@ RUN export PATH="/opt/build/bin:$PATH" \
 
 FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="comlad" \
-      org.opencontainers.image.description="A parameter server for compressed, coded, Byzantine-robust training." \
+      org.opencontainers.image.description="A gRPC parameter server for Byzantine-robust, communication-efficient learning." \
       org.opencontainers.image.licenses="Apache-2.0"
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /nonexistent \
       --shell /usr/sbin/nologin comlad \

@@ -1,0 +1,75 @@
+"""The pinned versions, the wheel and the sdist."""
+
+import json
+import subprocess
+import sys
+import tarfile
+import tomllib
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[2]
+CONSTRAINTS = ROOT / "constraints.txt"
+
+
+def test_the_constraints_pin_an_allowed_version_of_every_dependency_except_pytorch() -> None:
+    file = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    lists = [file["project"]["dependencies"]]
+    lists += [file["project"]["optional-dependencies"][name] for name in ("lab", "models")]
+    lists += [file["dependency-groups"][name] for name in ("dev", "checks", "docs", "release")]
+    lines = CONSTRAINTS.read_text("utf-8").splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]  # not options or URLs
+
+    for wanted in (Requirement(text) for texts in lists for text in texts):
+        own = [pin.specifier for pin in pins if pin.name == canonicalize_name(wanted.name)]
+        versions = [str(specifier).removeprefix("==") for specifier in own]
+        assert bool(versions) == (wanted.name != "torch"), f"run make constraints for {wanted}"
+        assert all(each in wanted.specifier for each in versions), f"run make constraints: {wanted}"
+
+
+def run(*command: object, cwd: Path) -> str:
+    done = subprocess.run(
+        [*map(str, command)], cwd=cwd, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def environment(directory: Path, *packages: object) -> Path:
+    """Install packages into a new virtual environment, and return its bin directory."""
+    venv.create(directory, symlinks=True)
+    pip = sys.executable, "-m", "pip", "--python", directory
+    run(*pip, "install", "--no-compile", "--constraint", CONSTRAINTS, *packages, cwd=directory)
+    return directory / "bin"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_sdist_builds_a_complete_wheel_that_works_in_a_clean_environment(
+    tmp_path: Path,
+) -> None:
+    tools = environment(tmp_path / "tools", "build", "twine")
+    run(tools / "python", "-m", "build", "--outdir", "dist", ROOT, cwd=tmp_path)  # via the sdist
+    (wheel,), (sdist,) = (tmp_path.glob(f"dist/*.{suffix}") for suffix in ("whl", "tar.gz"))
+
+    run(tools / "twine", "check", "--strict", wheel, sdist, cwd=tmp_path)
+    with zipfile.ZipFile(wheel) as built, tarfile.open(sdist) as sources:
+        installed, packed = set(built.namelist()), [Path(name) for name in sources.getnames()]
+    packages = [f"{root}/comlad*" for root in ("common", "server", "device", "deploy")]
+    tracked = run("git", "ls-files", *packages, cwd=ROOT).splitlines()
+    assert {name.partition("/")[2] for name in tracked} - installed == set()
+    assert {"LICENSE", "README.md", "training.proto"} <= {path.name for path in packed}
+    assert not [path for path in packed if path.suffix in (".pem", ".key", ".pyc")]
+
+    programs = environment(tmp_path / "user", wheel)  # without extras
+    for name in ("comlad-server", "comlad-device", "comlad-byzantine"):
+        assert "usage:" in run(programs / name, "--help", cwd=tmp_path)
+    tables = "rounds=3\ndevices.count=3\nproblem.kind='quadratic'\nstep.learning_rate=0.1"
+    (tmp_path / "run.toml").write_text(tables)
+    summary = json.loads(run(programs / "comlad", "run", "run.toml", "--json", cwd=tmp_path))
+    assert (summary["engine"], summary["rounds"]) == ("processes", 3)
