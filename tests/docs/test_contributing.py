@@ -1,0 +1,31 @@
+"""CONTRIBUTING.md refers to things that exist, and its example runs."""
+
+import re
+import shlex
+from pathlib import Path
+
+from cluster import run_comlad
+from docs.site.pages import ROOT
+
+PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+
+
+def test_names_only_existing_targets_modules_and_lists() -> None:
+    makefile = (ROOT / "Makefile").read_text("utf-8")
+    sources = [*(ROOT / "common").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
+    code = "".join(path.read_text("utf-8") for path in sources)
+
+    for target in re.findall(r"(?:`|^)make ([a-z-]+)", PAGE, re.MULTILINE):
+        assert f"\n{target}:" in makefile, target
+    for file in re.findall(r"`([\w/]+\.py)`", PAGE):
+        assert any(path.match(file) for path in sources), file
+    for name in re.findall(r"`([A-Z_]+)`", PAGE):
+        assert f"\n{name}:" in code, name
+
+
+def test_the_example_runs(tmp_path: Path) -> None:
+    (command,) = re.findall(r"^\.venv/bin/comlad (.*)", PAGE.replace("\\\n", ""), re.MULTILINE)
+
+    done = run_comlad(*shlex.split(command), "--out", tmp_path / "out", cwd=ROOT)
+
+    assert (done.returncode, done.stderr) == (0, "")
