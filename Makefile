@@ -13,6 +13,8 @@ NVFLARE ?= 2.9.0
 CONSTRAINTS ?= constraints.txt
 INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 TESTS ?= tests
+# Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
+BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
@@ -86,20 +88,20 @@ nvflare-test: $(VENV)-flower/.nvflare
 cluster-test: $(VENV)/.dev
 	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py tests/deploy/test_kubernetes_cluster.py
 
-check: $(VENV)/.checks
+check: $(VENV)/.dev
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
-	$(BIN)/buf lint proto
-	$(BIN)/buf breaking proto --against proto/baseline.binpb
+	$(BUF) lint proto
+	$(BUF) breaking proto --against proto/baseline.binpb
 
 hooks: $(VENV)/.checks
 	$(BIN)/pre-commit install
 
 # Run this at a release, and when the protocol version is raised for an incompatible change.
-proto-baseline: $(VENV)/.checks
-	$(BIN)/buf build proto --exclude-source-info --output proto/baseline.binpb
+proto-baseline:
+	$(BUF) build proto --exclude-source-info --output proto/baseline.binpb
 
 coverage: $(VENV)/.dev
 	rm -rf out/coverage

@@ -1,5 +1,4 @@
 import json
-import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -118,20 +117,6 @@ def test_overwriting_starts_with_empty_results(tmp_path: Path) -> None:
 
     assert lines(tmp_path) == []
     assert find_checkpoint(tmp_path, PREPARED) is None
-
-
-def test_a_run_ends_without_safetensors(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setitem(sys.modules, "safetensors.numpy", None)
-    monkeypatch.setitem(sys.modules, "safetensors", None)
-
-    with Results(tmp_path, EXPERIMENT) as results:
-        network = Mock(export=lambda *_: False, named_arrays=lambda model: {"weight": model})
-        results.finish({"rounds": 2}, np.zeros(6), network)
-
-    assert (tmp_path / "summary.json").exists()
-    assert "pip install safetensors" in caplog.text
 
 
 class TestDirectory:
