@@ -292,6 +292,11 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
     assert len([*Path("study").rglob("runs/*.json")]) == 2
 
 
+def test_refuses_to_tolerate_a_share_of_samples_that_are_only_partly_known() -> None:
+    with raises("conflict", "devices.tolerate"):
+        comlad.run(experiment(devices={"tolerate": 0.4, "max_staleness": 2}), progress=False)
+
+
 def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COMLAD_SERVER", raising=False)
 
@@ -311,6 +316,9 @@ def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.Monkey
         ({"attack": {"kind": "label-flip"}}, "attack.kind"),
         ({"attack": {"kind": "straggler"}}, "attack.kind"),
         ({"attack": {"kind": "alie"}}, "attack.kind"),
+        ({"attack": {"kind": "model-negation"}}, "attack.kind"),
+        ({"attack": {"kind": "class-swap"}}, "attack.kind"),
+        ({"attack": {"kind": "selective-omission"}}, "attack.kind"),
     ],
 )
 def test_refuses_features_that_need_the_data(tables: dict[str, Any], key: str) -> None:

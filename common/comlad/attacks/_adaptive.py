@@ -126,6 +126,8 @@ class SelectiveOmission:
 
     classes: tuple[int, ...] = (1, 3, 8, 9)
 
+    uses_gradients = True  # it reads the labels
+
     def __post_init__(self) -> None:
         require(bool(self.classes), "classes", [], "must name at least one class")
 

@@ -121,7 +121,7 @@ class Attack(Protocol):
 
     An omniscient attack sets `uses_honest_vectors = True`. An attack that only scales the device's
     own honest vector may expose the factor as `own_factor`, which avoids building a `View`. An
-    attack that computes gradients sets `uses_gradients = True`; training scripts provide none.
+    attack that needs gradients or data sets `uses_gradients = True`; scripts provide neither.
     """
 
     def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:

@@ -228,6 +228,11 @@ _SCRIPT_PROCESSES = Feature(
     "--engine",
     lambda s: _SCRIPTS.applies(s) and s.runner in ("processes", "kubernetes"),
 )
+_UNKNOWN_WEIGHTS = Feature(
+    "training scripts in asynchronous rounds",
+    "devices.max_staleness",
+    lambda s: _SCRIPTS.applies(s) and s.devices.max_staleness and not s.devices.samples,
+)
 _INPROCESS = Feature("the in-process engine", "--engine", lambda s: s.runner == "inprocess")
 _KUBERNETES = Feature("comlad kubernetes", "", lambda s: s.runner == "kubernetes")
 
@@ -268,6 +273,12 @@ CONFLICTS = (
         _SCRIPT_PROCESSES,
         "the attack needs the honest updates, which only the other devices' scripts can compute",
         "use comlad run --engine inprocess, or an attack such as sign-flip",
+    ),
+    Conflict(
+        _TOLERATED_WEIGHT,
+        _UNKNOWN_WEIGHTS,
+        "the total number of samples is unknown until the slowest script has replied",
+        "set devices.tolerate = 1 or another number of devices, or set devices.samples",
     ),
     Conflict(
         _SCRIPT_COMMAND,
