@@ -9,6 +9,7 @@ from comlad.config import PeerIdentity
 from comlad.engine import Roster
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
+from comlad.method import ScriptUpdate
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.wire import (
@@ -115,6 +116,9 @@ class Connections:
     def _decline(self, stream: Stream, exchange: Exchange) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
         if self._open is not None and self._open.plan.round == exchange.round:
+            # Otherwise an attacker could use up the rounds of any run with a quorum.
+            if not isinstance(self._open.replies.method.local, ScriptUpdate):
+                raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
             self._open.cohort.declined.update(stream.devices)
             self.dispatcher.awaited.difference_update(stream.devices)
             self._changed.set()

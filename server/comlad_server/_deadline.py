@@ -126,5 +126,6 @@ class ReplyWait:
     def _has_enough(self) -> bool:
         if not self._roster.shortfall(self._cohort):
             return True
-        missing = self._cohort.missing
-        return missing <= self._cohort.declined if missing else not self._devices.skips_rounds
+        if self._cohort.missing:
+            return self._roster.is_declined(self._cohort)
+        return not self._devices.skips_rounds

@@ -124,6 +124,21 @@ def test_accepts_a_reply_after_misaddressed_ones(tmp_path: Path) -> None:
     assert all(not record["rejected"] for record in read_rounds(server.out))
 
 
+def test_a_declined_message_cannot_skip_a_round_of_a_built_in_problem(tmp_path: Path) -> None:
+    devices = EXPERIMENT["devices"] | {"quorum": 3}
+    with (
+        loopback_server(EXPERIMENT | {"devices": devices}, tmp_path) as server,
+        server.devices([0, 1]),
+        Stranger(server.address, [BYZANTINE]) as byzantine,
+    ):
+        byzantine.read_round()
+
+        byzantine.send(request(declined={}))
+
+        wait_until(lambda: server.count("cut_off") == 1, "the end of the stream")
+        assert server.stop()["rounds"] == 0
+
+
 def test_continues_if_grpc_rejects_a_message(tmp_path: Path) -> None:
     with (  # the server stays, otherwise it could be gone before the device has read its status
         loopback_server(EXPERIMENT, tmp_path, stay_s=PATIENCE_S) as server,

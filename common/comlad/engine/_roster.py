@@ -210,9 +210,13 @@ class Roster:
 
     def may_skip(self, cohort: Cohort) -> bool:
         """Return True if a round with too few replies closes without changing the model."""
-        return self.devices.skips_rounds or bool(
-            cohort.missing and cohort.missing <= cohort.declined
-        )
+        return self.devices.skips_rounds or self.is_declined(cohort)
+
+    def is_declined(self, cohort: Cohort) -> bool:
+        """Return True if waiting is futile: all missing devices have declined, or more than f."""
+        declined = cohort.declined & cohort.missing
+        is_futile = declined == cohort.missing or len(declined) > self.devices.tolerated
+        return bool(declined) and is_futile and self.devices.too_few != "stop"
 
     def shortfall(self, cohort: Cohort) -> TooFew | None:
         """The reason why the round should wait for more replies; None if it can close."""

@@ -302,3 +302,24 @@ class TestWeights:
 
         assert roster.shortfall(cohort) is not None
         assert isinstance(roster.close(cohort), TooFew)
+
+
+@pytest.mark.parametrize(
+    ("declined", "too_few", "is_skipped"),
+    [
+        ({2, 3, 4}, "repeat", True),
+        ({2, 3}, "repeat", True),  # device 4 has crashed
+        ({2}, "repeat", False),  # it may be the attacker
+        ({0, 1}, "repeat", False),  # they have replied after all
+        ({2, 3, 4}, "stop", False),
+    ],
+)
+def test_skips_a_declined_round_only_if_waiting_is_futile(
+    declined: set[int], too_few: str, is_skipped: bool
+) -> None:
+    roster = roster_of("devices.quorum=5", f"devices.too_few='{too_few}'")
+    cohort = replied(roster, 2)
+
+    cohort.declined |= declined
+
+    assert roster.may_skip(cohort) == is_skipped
