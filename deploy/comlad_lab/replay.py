@@ -26,6 +26,10 @@ _ATTACKER_MEMORY = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
     "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
 )
+_SCRIPT_MEMORY = (
+    "a replay is exact only if the script is deterministic, and if no script with an optimizer "
+    "state or a random generator has missed a round or was restarted"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +71,15 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     decoding = describe_decoding(recorded, failed)
     model = model_sha256(simulation.session.state.model, simulation.session.state.buffers)
     claims = {claim for each in participation for claim in each.samples.items()}
-    changed = {i for i, samples in claims if samples != prepared.all_data.train["sizes"][i]}
+    counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
+    counts = counts or dict(simulation.session.roster.samples)  # those that scripts have sent
+    changed = {i for i, samples in claims if samples != counts.get(i, samples)}
     absences = totals.faults["missing"] + totals.faults["rejected"]
     equal = model == run.ended()["model_sha256"]
     was_networked = any(each.was_networked for each in participation)
     limitation = _ATTACKER_MEMORY if not equal and was_networked and _remembers(prepared) else ""
+    if not equal and prepared.experiment.uses_scripts:
+        limitation = _SCRIPT_MEMORY
     return Replay(equal, model, absences, sorted(changed), decoding, limitation)
 
 

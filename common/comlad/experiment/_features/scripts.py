@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
 from comlad.aggregation import SAMPLE_COUNT, is_sample_count
 from comlad.compression import Buffer
@@ -53,7 +53,7 @@ class _SampleCounts(RoundHook):
     name = "samples"
 
     def __init__(self, roster: Roster) -> None:
-        self._roster = roster
+        self._roster, self._closed = roster, roster.samples
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         trailer = indices[-SAMPLES_TRAILER_BYTES:]
@@ -64,3 +64,9 @@ class _SampleCounts(RoundHook):
         if device not in self._roster.samples:
             self._roster.samples = {**self._roster.samples, device: count}
         return indices[:-SAMPLES_TRAILER_BYTES]
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        self._closed = self._roster.samples
+
+    def record(self) -> Mapping[str, Any]:
+        return {"samples": self._closed}
