@@ -44,6 +44,7 @@ from comlad.runs import (
     Totals,
     finite,
     measure_replies,
+    site_metrics,
 )
 from comlad.session._selection import Best, Selection
 from comlad.session._snapshot import Snapshot
@@ -426,7 +427,10 @@ class Session:
             summary["stopped_early"] = True
         elif (name := self._job.evaluation.monitored) and selection.best is None:
             warning = f"there is no best model, because too few devices reported {name}"
-            summary["warnings"] = [*summary.get("warnings", ()), f"{warning}; use --report"]
+            fix = "use --report, or round.report() in a script"
+            if reported := totals.sites.get("metrics"):
+                fix = f"they reported {', '.join(site_metrics(reported))}"
+            summary["warnings"] = [*summary.get("warnings", ()), f"{warning}; {fix}"]
         return summary
 
     def _capture(self, state: ServerState) -> _Recorded:

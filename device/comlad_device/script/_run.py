@@ -1,7 +1,6 @@
 """`comlad.join`: the API through which a training script takes part in a run."""
 
 import logging
-import operator
 import os
 import subprocess
 import sys
@@ -132,9 +131,8 @@ class Run:
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Report metrics of the final model, after the loop and before the `with` block ends."""
         if self._final_metrics is None:
-            raise ComladError(
-                "run.report() is for the final model; in the loop, use round.report()"
-            )
+            message = "run.report() needs the final model, which arrives when the loop ends"
+            raise ComladError(f"{message} without a break; in the loop, use round.report()")
         self._final_metrics = _with_metrics(self._final_metrics, metrics)
 
     def __enter__(self) -> Self:
@@ -148,7 +146,9 @@ class Run:
             if self._final_metrics is not None:
                 self._channel.send("reply", metrics=self._final_metrics)
                 return
-            reason = "left the loop before the run was over"
+            reason = (
+                "left the loop before the run was over (to stop early, set evaluation.patience)"
+            )
             if error is not None:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
@@ -233,7 +233,7 @@ class Round:
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
         require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
-        count, earlier, self._run._samples = operator.index(samples), self._run._samples, samples
+        count, earlier, self._run._samples = int(samples), self._run._samples, samples
         if earlier not in (None, count):
             self._warn(
                 f"samples changed from {earlier} to {count}, but only the first count is used"
