@@ -14,7 +14,7 @@ from typing import Any
 from comlad.config import read_toml
 from comlad.errors import ConfigError
 from comlad.process.portability import require_posix
-from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading
+from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading, site_metrics
 from comlad_lab.view.trackers import Kind, TrackedRun, check_installed, open_tracker
 from comlad_server.side_process import SideProcess, run_side_process
 
@@ -105,13 +105,17 @@ def _grouped(name: str) -> str:
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
     """Yield the metrics of each round once, even if a resumed run repeats some rounds."""
-    closed, is_over = 0, False
+    closed, seconds, is_over = 0, 0.0, False
     while not is_over:
         is_over = wait_for_end(_POLL_S)  # check before reading, so that no final round is missed
         for record in run.read():
             if record.round >= closed:
-                closed = record.round + 1
+                if record.sites:  # they describe the model before the round
+                    yield {"rounds": closed, "seconds": seconds, **site_metrics(record.sites)}
+                closed, seconds = record.round + 1, run.totals.seconds
                 yield run.totals.row(record)
+    if (final := run.totals.sites) and final["rounds"] == closed:
+        yield {"rounds": closed, "seconds": seconds, **site_metrics(final["metrics"])}
 
 
 def _wait_for(directory: Path) -> WaitForEnd:
