@@ -65,6 +65,7 @@ class RunResult:
         round_seconds: The mean duration of each part of a round on emulated links.
         is_distorted: True if the link emulator could not keep up.
         is_simulated: True if `seconds` are simulated rather than measured.
+        closed: The number of rounds that `bytes` covers; 0 means those of the last evaluation.
     """
 
     rounds: Sequence[int] = ()
@@ -84,6 +85,7 @@ class RunResult:
     round_seconds: Mapping[str, float] = field(default_factory=dict)
     is_distorted: bool = False
     is_simulated: bool = False
+    closed: int = 0
 
     @classmethod
     def of_curve(cls, points: Sequence["CurvePoint"], **others: Any) -> "RunResult":
@@ -129,7 +131,8 @@ class RunResult:
 
     def per_round(self, count: float | None) -> float:
         """A total of the run, per round and device; NaN if it was not counted."""
-        return math.nan if count is None else count / (self.rounds[-1] * self.devices)
+        rounds = self.closed or self.rounds[-1]
+        return math.nan if count is None else count / (rounds * self.devices)
 
     def axis(self, name: str) -> Sequence[float]:
         """The rounds, uplink bytes, traffic or seconds at each evaluation."""
@@ -344,6 +347,7 @@ def result_of(
         round_seconds=network.get("round_seconds", {}),
         is_distorted=network.get("is_distorted", False),
         is_simulated="simulated_seconds" in summary,
+        closed=summary["rounds"],
     )
 
 

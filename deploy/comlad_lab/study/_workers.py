@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -31,6 +31,7 @@ from comlad.experiment import (
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.cores import usable_cores
 from comlad.session import Simulation
+from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.run import run_prepared, with_local_data
 from comlad_lab.scripts import running_scripts
 from comlad_lab.study._fedbuff import read_variant, run_fedbuff
@@ -83,9 +84,14 @@ def compute(job: Job) -> RunResult:
         if job.engine == "processes":
             result = _run_networked(prepared, job)
         else:
+            # A worker that is terminated must stop its scripts first.
+            signals = interrupt_on_signals() if experiment.uses_scripts else nullcontext()
             # The number of BLAS threads affects rounding.
-            with threadpool_limits(1), running_scripts(prepared, strict=True):
+            with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
                 result = _simulate(prepared) if fedbuff is None else run_fedbuff(prepared, fedbuff)
+        if prepared.experiment.uses_scripts and not (result.metrics or result.failure):
+            fix = "call round.report() in the script, or set problem.evaluate"
+            return RunResult(failure=f"the run has no metric to compare; {fix}")
         shown = experiment_warnings(prepared.experiment)  # already printed by the runner
         warnings = [w for w in (*run_warnings(prepared), *result.warnings) if w not in shown]
         return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
