@@ -5,6 +5,7 @@ final-DEVICE.npz.
 """
 
 import os
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -53,13 +54,17 @@ def main(faults: list[str]) -> None:
                 raise ValueError("the disk is full")
             if "nan" in kinds:
                 model["w"][0] = np.nan
+            if "fork" in kinds:
+                child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1000)"])
+                Path("child").write_text(str(child.pid))
             if "wait" in kinds:
                 Path(f"waiting-{run.device}").write_text(str(os.getpid()))
                 while not Path("continue").exists():
                     time.sleep(0.01)
             if "forget" not in kinds:
-                round.send(samples=len(labels))
-        run.report(evaluate(model, run.device))
+                round.send(samples=float(len(labels)))
+        if "no-final-report" not in faults:
+            run.report(evaluate(model, run.device))
     assert "grpc" not in sys.modules  # so that the script can fork
     np.savez(f"final-{run.device}.npz", **model)
 

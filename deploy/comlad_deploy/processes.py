@@ -140,7 +140,7 @@ class _Cluster:
         self, network: Emulator | None, directory: Path, keys: Path | None, failures: ScriptFailures
     ) -> None:
         self._network, self._directory, self._keys = network, directory, keys
-        self._failures, self._has_scripts = failures, False
+        self._failures, self._scripts = failures, list[int]()  # the id of each script's process
         self._server: _Process | None = None
         self._server_exit: asyncio.Task[str | None]
         self._port = ""
@@ -186,7 +186,8 @@ class _Cluster:
         if device.script is not None:
             command += ["--", *(device.script.command or ())]
             variables |= script_environment(device.script, *device.ids)
-            output, directory, self._has_scripts = _STDERR, device.script.directory, True
+            output, directory = _STDERR, device.script.directory
+            self._scripts += device.ids
         try:
             process = await _start(command, output, directory, **variables)
         except OSError as error:
@@ -218,13 +219,23 @@ class _Cluster:
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
-            # A script may need any time to save or evaluate the final model.
-            await asyncio.wait([failure], timeout=None if self._has_scripts else _LAST_EXIT_S)
+            if self._scripts:
+                await self._wait_for_scripts(json.loads(summary.read_text("utf-8")))
+            await asyncio.wait([failure], timeout=_LAST_EXIT_S)
             if failure.done() and (reason := failure.result()):
                 raise ProcessError(reason)
         finally:
             events.cancel()
             failure.cancel()
+
+    async def _wait_for_scripts(self, summary: dict[str, Any]) -> None:
+        """Give the scripts that have confirmed the final model any time to save it."""
+        for device, process_exit in zip(self._scripts, self._exits, strict=False):
+            if device in summary.get("final_model", {}).get("received", ()):
+                await asyncio.wait([process_exit])
+            elif not process_exit.done():
+                fix = "if its script needs more time, increase devices.final_wait_s"
+                logger.warning("stopping device %d, which has not finished; %s", device, fix)
 
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""
@@ -270,7 +281,10 @@ class _Cluster:
         return None
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
-        reason = await _failure(device.name, device.program, process)
+        with ExitStack() as stack:
+            if device.script:
+                stack.callback(asyncio.ensure_future(_end_orphans(process)).cancel)
+            reason = await _failure(device.name, device.program, process, bool(device.script))
         if reason is None and self._has_started:
             return None
         is_running = self._has_started and not (self._directory / "summary.json").exists()
@@ -285,7 +299,17 @@ class _Cluster:
         return reason or f"{device.name} exited before the run started"
 
 
-async def _failure(name: str, program: str, process: _Process) -> str | None:
+async def _end_orphans(process: _Process) -> None:
+    """Kill the children that outlive a process, since they keep its stderr open."""
+    while process.returncode is None:  # `wait` would wait for the pipe too
+        await asyncio.sleep(1)
+    await asyncio.sleep(_GRACE_S)
+    _signal(process, signal.SIGKILL)
+
+
+async def _failure(
+    name: str, program: str, process: _Process, has_script: bool = False
+) -> str | None:
     """Wait for a process to exit, and return the reason if it failed.
 
     Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
@@ -300,6 +324,9 @@ async def _failure(name: str, program: str, process: _Process) -> str | None:
                 last = line
                 if _PROGRESS_LINE.match(line):  # never the reason, so it need not be held back
                     print(f"{name}: {line}", file=sys.stderr)
+                    last = ""
+                elif has_script and not line.startswith(f"{program}: "):  # the script's output
+                    print(line, file=sys.stderr)
                     last = ""
     status = await process.wait()
     if status == 0:

@@ -229,8 +229,8 @@ def run_prepared(
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
-        running_scripts(prepared, strict=strict),
         defer_interrupts() as check_signals,
+        running_scripts(prepared, check_signals, strict=strict),
         Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
     ):
         if dashboard:

@@ -1,7 +1,9 @@
 """Run the devices' training scripts for the in-process engine."""
 
+import logging
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from comlad.errors import RoundError
@@ -11,14 +13,20 @@ from comlad.rng import device_key
 from comlad_deploy.scripts import ScriptFailures, script_environment
 from comlad_device.script import ScriptError, ScriptProcess
 
+logger = logging.getLogger(__name__)
+
 _STDERR = 2  # standard output is reserved for the results
+_JOIN_WARNING_S = 60.0
 
 
 @contextmanager
-def running_scripts(prepared: Prepared, *, strict: bool = False) -> Iterator[None]:
+def running_scripts(
+    prepared: Prepared, check_signals: Callable[[], None] = lambda: None, *, strict: bool = False
+) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
     Args:
+        check_signals: Called regularly while a script is awaited; if it raises, the run ends.
         strict: End the run if any script fails, instead of continuing with the other devices.
 
     Raises:
@@ -32,7 +40,7 @@ def running_scripts(prepared: Prepared, *, strict: bool = False) -> Iterator[Non
     failures, scripts = ScriptFailures(experiment, strict), list[_Script]()
     with ExitStack() as stack:
         for device in range(experiment.devices.count):
-            scripts.append(_Script(prepared, device, failures))
+            scripts.append(_Script(prepared, device, failures, check_signals))
             stack.callback(scripts[-1].stop, "the run has stopped")
         for device, script in enumerate(scripts):
             with _naming(device):
@@ -58,13 +66,22 @@ def _naming(device: int) -> Iterator[None]:
 class _Script(ScriptProcess):
     """A script whose failure is reported when a round needs its result."""
 
-    def __init__(self, prepared: Prepared, device: int, failures: ScriptFailures) -> None:
+    def __init__(
+        self, prepared: Prepared, device: int, failures: ScriptFailures, check: Callable[[], None]
+    ) -> None:
+        self._check, self._warn_at = check, time.monotonic() + _JOIN_WARNING_S
         self._device, self._failures, devices = device, failures, prepared.experiment.devices
         variables = script_environment(devices, device)
         streams = {"stdin": subprocess.DEVNULL, "stdout": _STDERR}
         # In a new session, Ctrl-C reaches only the engine, which saves its results first.
         place = {"cwd": devices.directory, "start_new_session": True}
         super().__init__(devices.command or (), variables, **streams, **place)
+
+    def _still_waiting(self) -> None:
+        self._check()
+        if self._channel is None and time.monotonic() > self._warn_at:
+            self._warn_at = time.monotonic() + _JOIN_WARNING_S
+            logger.warning("still waiting for device %d to call comlad.join", self._device)
 
     def result(self) -> ScriptResult:
         result = super().result()

@@ -1,11 +1,12 @@
 """Training scripts as devices: [problem] kind = "external" and comlad.join."""
 
+import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from training_script import data_of, evaluate, new_model, train
 
 import comlad
 from comlad.errors import ComladError
+from comlad_lab.view.track import track_run
 
 pytestmark = pytest.mark.integration
 
@@ -99,6 +101,14 @@ def wait_for_script(device: int) -> int:
     return int(path.read_text())
 
 
+def wait_for_exit(pid: int) -> None:
+    def has_exited() -> bool:  # an orphan may remain as a zombie
+        state = subprocess.run(["ps", "-ostat=", str(pid)], capture_output=True, check=False)
+        return state.stdout.strip()[:1] in (b"", b"Z")
+
+    wait_until(has_exited, f"the exit of process {pid}")
+
+
 @pytest.mark.parametrize("engine", ENGINES)
 def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str) -> None:
     done = run(experiment(), engine)
@@ -107,6 +117,11 @@ def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str
     saved = load_file(f"{engine}/model.safetensors")
     assert_close(saved, fedavg_by_hand(3, 4))
     assert saved["steps"].dtype == np.int64
+    assert [each["samples"] for each in summary_in(Path(engine))["claimed"].values()] == [
+        40,
+        45,
+        50,
+    ]
     for device in range(3):
         with np.load(f"final-{device}.npz") as final:
             np.testing.assert_equal(dict(final), saved)
@@ -195,6 +210,55 @@ def test_names_a_mismatched_tensor_before_training(engine: str) -> None:
     assert (
         "'w' has shape (8,) in this model, but (7,) on the server" in done.stderr.splitlines()[-1]
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["run", "study"])
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_one_signal_ends_a_blocked_script_and_its_children(command: str, engine: str) -> None:
+    Path("run.toml").write_text(tomli_w.dumps(experiment("fork:0:2", "wait:0:2", count=1)))
+    Path("study.toml").write_text('experiment.from = "run.toml"\nseeds = 1\n')
+    options = command, f"{command}.toml", "--engine", engine, "--out", "out"
+    with subprocess.Popen([Path(sys.executable).with_name("comlad"), *options]) as process:
+        script = wait_for_script(0)
+
+        process.terminate()
+
+        assert process.wait(PATIENCE_S) == 130
+    assert command == "study" or summary_in(Path("out"))["rounds"] == 2
+    wait_for_exit(script)
+    wait_for_exit(int(Path("child").read_text()))
+
+
+@pytest.mark.long
+def test_does_not_wait_for_a_child_that_outlives_its_script() -> None:
+    done = run(experiment("fork:0:2", count=1), "processes")
+
+    assert done.returncode == 0, done.stderr
+    wait_for_exit(int(Path("child").read_text()))
+
+
+@pytest.mark.long
+def test_ends_a_run_that_has_continued_without_a_blocked_script() -> None:
+    devices = {"max_staleness": 100, "final_wait_s": 5.0}
+
+    done = run(experiment("wait:1:0", count=2, devices=devices), "processes")
+
+    assert done.returncode == 0, done.stderr
+    assert "stopping device 1" in done.stderr
+    wait_for_exit(wait_for_script(1))
+
+
+@pytest.mark.long
+def test_a_study_counts_the_bytes_per_round_without_a_final_report() -> None:
+    Path("scripts.toml").write_text(tomli_w.dumps(experiment("no-final-report", count=1)))
+    Path("study.toml").write_text('experiment.from = "scripts.toml"\nseeds = 1\n')
+
+    done = run_comlad("study", "study.toml", "--out", "study")
+
+    assert done.returncode == 0, done.stderr
+    (result,) = json.loads(Path("study/results.json").read_text())["runs"]
+    assert result["bits"][0] == 64 * (9 + 9 + 1) / 9  # parameters, buffers and the sample count
 
 
 @pytest.mark.long
@@ -290,6 +354,19 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
 
     assert (before.returncode, after.returncode) == (0, 0), before.stderr + after.stderr
     assert len([*Path("study").rglob("runs/*.json")]) == 2
+
+
+def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged: list[tuple[int, dict[str, float]]] = []
+    tracker = nullcontext(("here", lambda *call: logged.append(call)))
+    monkeypatch.setattr("comlad_lab.view.track.open_tracker", lambda *_: tracker)
+    comlad.run(experiment(count=1), out="out", engine="inprocess", progress=False)
+
+    track_run(Path("out"), "mlflow", lambda _: True)
+
+    errors = {step: values["site_mse"] for step, values in logged if "site_mse" in values}
+    expected = {t: evaluate(fedavg_by_hand(1, t), 0)["mse"] for t in range(5)}
+    assert errors == pytest.approx(expected)
 
 
 def test_refuses_to_tolerate_a_share_of_samples_that_are_only_partly_known() -> None:

@@ -144,6 +144,10 @@ class Experiment:
                 "[local] budget_s has no effect, because simulated steps take no time; "
                 'set network.compute_s, or use the engine "processes"'
             )
+        if self.uses_scripts and self.devices.deadline_s and network is None:
+            warnings.append(
+                '[devices] deadline_s does not interrupt a slow script; use the engine "processes"'
+            )
         return warnings
 
     def adapted_to(self, objective: Objective) -> "Experiment":

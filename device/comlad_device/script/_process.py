@@ -1,11 +1,12 @@
 """The device's end of the channel: start a training script, and let it compute the rounds."""
 
 import os
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, cast
 
@@ -18,6 +19,8 @@ from comlad_device.script._channel import INVITATION, Channel, Message, listen
 
 # Between SIGTERM and SIGKILL.
 _GRACE_S = 5.0
+# The interval between calls of `_still_waiting`.
+_POLL_S = 0.2
 
 
 class ScriptError(ComladError):
@@ -54,6 +57,7 @@ class ScriptProcess:
         self._task: tuple[int, int] | None = None  # the latest round and plan
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False
+        self._kill = os.killpg if options.get("start_new_session") else os.kill
         if command:
             environment = {**os.environ, **variables, INVITATION: invitation}
             try:
@@ -105,7 +109,11 @@ class ScriptProcess:
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
         self._raise_in_script("the run is over, but this device has not received the final model")
-        if self._process is not None and (status := self._process.wait()):
+        while self._process is not None and self._process.returncode is None:
+            self._still_waiting()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(_POLL_S)
+        if self._process is not None and (status := self._process.returncode):
             raise ScriptError(f"the script exited with status {status} after the run")
 
     def stop(self, reason: str) -> None:
@@ -118,12 +126,16 @@ class ScriptProcess:
         self.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_S)
-        self._process.kill()
+        self.terminate(signal.SIGKILL)
 
-    def terminate(self) -> None:
-        """Send SIGTERM to a script that this process has started."""
-        if self._process is not None:
-            self._process.terminate()
+    def terminate(self, number: int = signal.SIGTERM) -> None:
+        """Signal a script that this process has started, and its children if it leads a session."""
+        if self._process is not None and self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                self._kill(self._process.pid, number)
+
+    def _still_waiting(self) -> None:
+        """Called regularly while this process waits for the script; it may raise to give up."""
 
     def _raise_in_script(self, reason: str) -> None:
         if not self.has_final_model:
@@ -136,9 +148,12 @@ class ScriptProcess:
 
     def _receive(self) -> Message | None:
         """The script's next message; None once it has left."""
-        if (message := self._inbox.get()) is None:
-            self._inbox.put(None)
-        return message
+        while True:
+            with suppress(Empty):
+                if (message := self._inbox.get(timeout=_POLL_S)) is None:
+                    self._inbox.put(None)
+                return message
+            self._still_waiting()
 
     def _expect(self) -> Message:
         if (message := self._receive()) is None:
