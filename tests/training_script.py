@@ -62,7 +62,7 @@ def main(faults: list[str]) -> None:
                 while not Path("continue").exists():
                     time.sleep(0.01)
             if "forget" not in kinds:
-                round.send(samples=float(len(labels)))
+                round.send(samples=np.ones_like(labels).sum())  # a whole float is accepted
         if "no-final-report" not in faults:
             run.report(evaluate(model, run.device))
     assert "grpc" not in sys.modules  # so that the script can fork
