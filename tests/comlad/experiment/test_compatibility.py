@@ -20,6 +20,7 @@ BASE = {
 _OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
 _PROTECTED = 'privacy={epsilon=1,mode="protected"}'
 _OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
+_SCRIPTS = 'problem={kind="external",initial="initial.safetensors"}'
 
 # For each feature, the assignments that switch it on.
 SETTINGS = {
@@ -70,10 +71,18 @@ SETTINGS = {
         "devices.tolerate=0.2 problem.weights=samples"
     ),
     "[evaluation] gradients": "evaluation.gradients=true",
+    "[evaluation] patience": "evaluation.minimize=loss evaluation.patience=2",
+    '[problem] kind = "external"': _SCRIPTS,
+    "training scripts in separate device processes": _SCRIPTS,
+    "training scripts in asynchronous rounds": "problem.kind=external devices.max_staleness=5",
+    "[devices] command": 'devices.command=["./train"]',
+    "[local]": "local.steps=2",
+    "an attack on the data or its gradients": "attack.kind=label-flip",
     "the in-process engine": "",
     "comlad kubernetes": "",
 }
 RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernetes"}
+RUNNERS["training scripts in separate device processes"] = "processes"
 # The other rows need a built model; see integration/test_batch_norm.py.
 FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
@@ -107,8 +116,9 @@ def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
     elif found := re.match(r"remove (\w+)\.(\w+)", row.fix):
         del tables[found[1]][found[2]]
     else:
-        assert row.fix == "use --engine processes"
-        runner = None
+        found = re.match(r"use (?:comlad run )?--engine (\w+)", row.fix)
+        assert found, row.fix
+        runner = found[1]
     check(tables, runner)
 
 
