@@ -57,7 +57,7 @@ class ScriptProcess:
         self._task: tuple[int, int] | None = None  # the latest round and plan
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False
-        self._kill = os.killpg if options.get("start_new_session") else os.kill
+        self._kill = getattr(os, "killpg", os.kill) if "start_new_session" in options else os.kill
         if command:
             environment = {**os.environ, **variables, INVITATION: invitation}
             try:
@@ -126,7 +126,7 @@ class ScriptProcess:
         self.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_S)
-        self.terminate(signal.SIGKILL)
+        self.terminate(getattr(signal, "SIGKILL", signal.SIGTERM))
 
     def terminate(self, number: int = signal.SIGTERM) -> None:
         """Signal a script that this process has started, and its children if it leads a session."""
