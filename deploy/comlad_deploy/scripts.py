@@ -32,7 +32,7 @@ class ScriptFailures:
     """
 
     def __init__(self, experiment: Experiment, strict: bool) -> None:
-        self._experiment, self._is_strict = experiment, strict
+        self._experiment, self.is_strict = experiment, strict
         self.devices: set[int] = set()
 
     def tolerates(self, device: int, reason: str) -> bool:
@@ -43,7 +43,7 @@ class ScriptFailures:
         if not (devices.max_staleness and devices.missing == "late"):  # see `Roster`
             f = max(f - len(self.devices), 0)
         is_enough = left >= max(devices.required_replies, 2 * f + 1)
-        if self._is_strict or not is_enough or self._experiment.aggregator.shortfall(left, f):
+        if self.is_strict or not is_enough or self._experiment.aggregator.shortfall(left, f):
             return False
         if is_new:
             logger.warning("%s; the run continues without this device", reason)

@@ -87,6 +87,8 @@ class _Script(ScriptProcess):
         result = super().result()
         if self.failure.done():
             reason = f"device {self._device} failed: {self.failure.result()}"
+            if self._failures.is_strict:  # a study repeats such a run instead of caching it
+                raise ScriptError(reason)
             if not self._failures.tolerates(self._device, reason):
                 raise RoundError(reason, code="too-few-replies")
         return result

@@ -113,8 +113,8 @@ class Weighting:
             advice = f"set {key} = {share} to tolerate any {others}"
         if 2 * count < n:
             advice += f", or turn weights off to tolerate any {count} of the {n}"
-        if self.is_unbounded:
-            advice += f". If a sample count may be false, {_REMEDY}"
+        if self.is_unbounded:  # a lower tolerance would hand the run to a device that lies
+            advice = f"if a sample count may be false, {_REMEDY}. Only if all are true, {advice}"
         found = f"{who} {self._percent(byzantine)} of the samples"
         return f"{key} = {count} requires an honest majority of the samples, but {found}; {advice}"
 
