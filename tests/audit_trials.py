@@ -168,8 +168,7 @@ def _emit(prepared: Prepared) -> None:
     """Run an experiment, and write the replies of each round to stdout, with both states."""
     pickle.dump(_arithmetic(prepared), sys.stdout.buffer)
     simulation = Simulation(prepared)
-    (auditor,) = simulation.session.hooks
-    assert isinstance(auditor, Auditor)
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
     while not simulation.session.is_over:
         simulation.run_round()
         audit = auditor.audit

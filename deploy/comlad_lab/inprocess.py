@@ -79,6 +79,9 @@ def run_inprocess(
                 record = simulation.record(closed, seconds)
                 _write_evidence(results.directory, session.hooks)
                 results.add_round(record)
+                if (rollback := record.participation.rollback) is not None:
+                    logger.warning("%s", rollback.sentence)
+                    watch({"event": "rollback", **rollback._asdict()})
                 watch({"event": "round", **record.progress()})
                 save_checkpoint()
             save_checkpoint(at_the_end=True)  # a resumed run receives the final reports again

@@ -33,12 +33,14 @@ def progress(
     if display is None:
         yield lambda event: None
         return
-    done, texts = 0, {"name": name}
+    done, discarded, texts = 0, 0, {"name": name}
 
     def watch(event: dict[str, Any]) -> None:
-        nonlocal done
-        if event.get("event") == "round":
-            done, values = event["round"] + 1, {**event.get("metrics", {}), **event}
+        nonlocal done, discarded
+        if event.get("event") == "rollback":
+            discarded += event["discarded"]
+        elif event.get("event") == "round":
+            done, values = event["round"] + 1 - discarded, {**event.get("metrics", {}), **event}
             for metric in filter(values.__contains__, _FORMATS):
                 value = math.nan if values[metric] is None else values[metric]
                 texts[metric] = f"{metric} {value:{_FORMATS[metric]}}"

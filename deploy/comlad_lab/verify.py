@@ -14,17 +14,32 @@ from comlad.audit import (
     Auditor,
     Case,
     KeptReplies,
-    RoundAudit,
+    Reassignment,
+    Rollback,
     Verifier,
     has_negligible_tolerance,
-    reassigned,
     rounds_alike,
 )
 from comlad.config import error_context, require
-from comlad.engine import Arithmetic, ServerState, array_digest, describe_build, plan_round
+from comlad.engine import (
+    Arithmetic,
+    RoundPlan,
+    ServerState,
+    array_digest,
+    describe_build,
+    plan_round,
+)
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
-from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
+from comlad.runs import (
+    Participation,
+    RunReader,
+    metrics_to_json,
+    model_sha256,
+    printable,
+    reading,
+    summarize_audits,
+)
 from comlad.session import Replay, Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
@@ -67,6 +82,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
         server = Arithmetic(build=summary["versions"]["build"])
         is_alike = rounds_alike(prepared.method, server, describe_build(), is_match=False)
         yield from _check_findings(directory, prepared, participation, is_alike)
+        yield from _check_rollbacks(participation)
         if rounds:
             model = summary["model_sha256"]
             yield _check_rounds(
@@ -92,14 +108,11 @@ def _has_totals(run: RunReader) -> bool:
     summary, totals = run.ended(), run.totals
     if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
         return bool(summary["audit"]["caught"] == totals.findings)
+    load = summary["audit"]["subset_gradients"]["devices"] // max(totals.updates, 1)  # per update
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
         "accepted": sum(totals.replies["accepted"]),
-        "audit": {
-            "replies": totals.audited,
-            "state_bytes": totals.state_bytes,
-            "caught": totals.findings,
-        },
+        "audit": summarize_audits(totals, load),
     }
     found = summary | {"loss": summary["loss"]["final"]}
     return all(found[key] == value for key, value in expected.items())
@@ -138,8 +151,7 @@ def _check_findings(
                 sent = case.assignment.round
                 recorded = _recorded_digests(participation[: round + 1], finding.device, sent)
                 _require(found == recorded, f"the evidence differs from the record: {sentence}")
-                excluded = participation[sent - 1].excluded if sent else ()
-                is_planned = _is_planned(case, prepared, excluded)
+                is_planned = _is_planned(case, prepared, participation[:sent])
                 _require(is_planned, f"the evidence has the wrong task: {sentence}")
             if not case.has_committed_states():  # the record lacks the state that the device sent
                 yield f"cannot be checked: {sentence}"
@@ -156,6 +168,20 @@ def _check_findings(
         yield f"after the last recorded round: {sentence}"
 
 
+def _check_rollbacks(participation: Sequence[Participation]) -> Iterator[str]:
+    """Check that each rollback returned to a round that was part of the model."""
+    kept: list[int] = []
+    for round, each in enumerate(participation):
+        kept.append(round)
+        if each.rollback is None or each.rollback.restored is None:
+            continue
+        first, sentence = each.rollback.restored, each.rollback.sentence
+        is_consistent = first in kept and len(kept) - kept.index(first) == each.rollback.discarded
+        _require(is_consistent, f"the record contradicts that the server {sentence}")
+        del kept[kept.index(first) :]
+        yield f"recorded: {sentence}"
+
+
 def _recorded_digests(
     participation: Sequence[Participation], device: int, round: int
 ) -> tuple[str, str] | None:
@@ -169,13 +195,21 @@ def _recorded_digests(
     return None
 
 
-def _is_planned(case: Case, prepared: Prepared, excluded: Collection[int]) -> bool:
-    """Return True if the evidence has the task and the mask that the seed determines."""
+def _is_planned(case: Case, prepared: Prepared, earlier: Sequence[Participation]) -> bool:
+    """Return True if the evidence has the task and mask that the seed and the record imply."""
     stated, coding = case.assignment, prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
-    plan = plan_round(prepared.method, ServerState(stated.round, stated.model, sent=sent))
+
+    def drawn(round: int) -> RoundPlan:
+        return plan_round(prepared.method, ServerState(round, stated.model, sent=sent))
+
+    plan = drawn(stated.round)
     if reassigns_subsets(prepared.experiment):
-        plan = reassigned(plan, excluded, prepared.data.copies)
+        reassignment = Reassignment(prepared.roster(), prepared.data.copies)
+        for round, each in enumerate(earlier):
+            reassignment.reassigned(drawn(round))
+            reassignment.missed({*each.missing, *each.rejected, *each.excluded})
+        plan = reassignment.reassigned(plan)
     own = plan.assignment_for([case.device])
     return (
         stated.plan_id == own.plan_id
@@ -201,7 +235,7 @@ def _check_rounds(
         hint = "; different hardware or external attacks require [audit] keep_replies = true"
         for each in participation:
             simulation.run_round()
-            _compare(_auditor(simulation.session).audit, each, hint)
+            _compare(simulation.session, each, hint)
         session = simulation.session
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
     else:
@@ -241,8 +275,8 @@ def _replay_server(
                 opened.replies.accept(device, sent.values, indices, each.steps.get(device, 0))
         reasons = kept.verify(is_drawn=round in drawn)
         session.close_round(opened)
-        _compare(auditor.audit, each, "; a file was modified, or this host rounds differently")
-        auditor.add(one for one in (each.audit.findings if each.audit else ()) if not one.out)
+        _compare(session, each, "; a file was modified, or this host rounds differently")
+        auditor.add(each.audit.findings if each.audit else ())
         for device, reason in reasons.items():
             if reason and device not in found:
                 missed = f"audits missed device {device} in round {round}: {reason}"
@@ -255,8 +289,9 @@ def _auditor(session: Session) -> Auditor:
     return next(hook for hook in session.hooks if isinstance(hook, Auditor))
 
 
-def _compare(audit: RoundAudit, recorded: Participation, hint: str) -> None:
-    """Compare the digests of a replayed round with the record."""
+def _compare(session: Session, recorded: Participation, hint: str) -> None:
+    """Compare the digests and the rollback of a replayed round with the record."""
+    audit = _auditor(session).audit
     assert recorded.audit is not None
     (model, replies), where = audit.digests(), f"round {audit.plan.round}"
     is_same = model == recorded.audit.model_sha256
@@ -264,6 +299,8 @@ def _compare(audit: RoundAudit, recorded: Participation, hint: str) -> None:
     for device in sorted(recorded.accepted(len(replies))):
         is_same = replies[device] == recorded.audit.replies_sha256[device]
         _require(is_same, f"{where}: the update of device {device} differs from the record{hint}")
+    rollback = next((hook.last for hook in session.hooks if isinstance(hook, Rollback)), None)
+    _require(rollback == recorded.rollback, f"{where}: the rollback differs from the record{hint}")
 
 
 def _require(holds: bool, failure: str) -> None:

@@ -14,6 +14,7 @@ from numpy.random import default_rng
 
 from comlad.audit import (
     Auditor,
+    Rollback,
     RoundAudit,
     StateRequest,
     arithmetic_risk,
@@ -254,3 +255,23 @@ class Audits(ServerHook):
                 width, dtype = self._method.width, self._method.dtype
                 return decode_estimator_state(bytes(upload.data), width, dtype) or None
         return None
+
+
+class Rollbacks(ServerHook):
+    """Runs the search of a `Rollback` in a thread, so that the server stays responsive."""
+
+    def __init__(self, rollback: Rollback, connections: Connections, observe: Observer) -> None:
+        self._rollback, self._connections, self._observe = rollback, connections, observe
+
+    async def closing(self) -> None:
+        """Raises RoundError if the run is stopped. A resumed run then searches again."""
+        if devices := self._rollback.suspects:
+            self._observe({"event": "searching", "devices": devices})
+            steps = self._rollback.search()
+            while await asyncio.to_thread(next, steps, False):
+                self._connections.notify()
+                await self._connections.wait_for_change()
+
+    def closed(self, closed: ClosedRound) -> None:
+        if (record := self._rollback.last) is not None:
+            self._observe({"event": "rollback", **record._asdict(), "reason": record.sentence})

@@ -30,7 +30,7 @@ _TEXTS = {
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints in addition to rounds.
-_PRINTED = {*_TEXTS, "metrics", "started", "resumed", "caught", "stopped"}
+_PRINTED = {*_TEXTS, "metrics", "started", "resumed", "caught", "rollback", "stopped"}
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
 

@@ -42,6 +42,9 @@ class ServerHook:
     def overdue(self, exchange: Exchange) -> None:
         """Called when a deadline passes while an awaited process still owes its reply."""
 
+    async def closing(self) -> None:
+        """Called when a round has its replies, for long work that must precede its result."""
+
     def closed(self, closed: ClosedRound) -> None:
         """Called when a round closes, before the next one is broadcast."""
 

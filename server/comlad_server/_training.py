@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from comlad.audit import Auditor
+from comlad.audit import Auditor, Rollback
 from comlad.datasets import open_columns
 from comlad.engine import SHORTEST_DEADLINE_S
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.prediction import describe_model
 from comlad.session import ClosedRound, Session
-from comlad_server._audits import Audits
+from comlad_server._audits import Audits, Rollbacks
 from comlad_server._connections import Connections
 from comlad_server._deadline import ReplyWait
 from comlad_server._events import Observer
@@ -172,6 +172,8 @@ class TrainingRun:
             if await self._record_evaluated():
                 return
             replied = time.perf_counter()
+            for hook in self._hooks:
+                await hook.closing()
             connections.count_traffic()
             opened.cohort.samples = dict(connections.claims.samples)
             opened.cohort.held_out = dict(connections.claims.held_out)
@@ -254,11 +256,17 @@ class TrainingRun:
             for hook in self._session.hooks
             if isinstance(hook, Auditor)
         ]
+        rollbacks = [
+            Rollbacks(hook, self.connections, self._observe)
+            for hook in self._session.hooks
+            if isinstance(hook, Rollback)
+        ]
         weights = WeightWarnings(experiment.aggregator, self._roster, self.connections, self._warn)
         slow = SlowDevices(self._devices, self._warn)
         return [
             self.connections.traffic,
             *audits,
+            *rollbacks,
             *privacy_hooks(experiment, results),
             weights,
             slow,

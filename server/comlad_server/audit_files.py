@@ -37,7 +37,7 @@ from comlad.experiment import Experiment
 from comlad.method import Method
 from comlad.process.portability import sync_directory
 from comlad.rng import device_key
-from comlad.runs import Finding, RoundRecord, reading
+from comlad.runs import Finding, RoundRecord, Totals, reading
 from comlad_server.checkpoint_files import replacing
 
 AUDITS = "audits"
@@ -125,9 +125,10 @@ def remove_audits(directory: Path) -> None:
         file.unlink()
 
 
-def added_rounds(experiment: Experiment, findings: int) -> int:
-    """The maximum number of rounds by which this many failed audits extend a run."""
-    return experiment.audit.closing * findings if experiment.audit else 0
+def added_rounds(experiment: Experiment, totals: Totals) -> int:
+    """The maximum number of rounds by which failed audits and rollbacks have extended a run."""
+    each = experiment.audit.added_rounds if experiment.audit else 0
+    return each * len(totals.findings) + totals.discarded
 
 
 def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:

@@ -232,7 +232,7 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
     snapshot = Snapshot(header["round"], arrays, header["summary"])
-    most = experiment.rounds + added_rounds(experiment, len(snapshot.totals().findings))
+    most = experiment.rounds + added_rounds(experiment, snapshot.totals())
     if snapshot.round > most:
         problem = (
             f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "

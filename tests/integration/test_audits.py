@@ -101,7 +101,8 @@ def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> No
     networked = run_on_loopback(prepared, tmp_path / "networked", 3)
 
     simulated = run_simulated(prepared, tmp_path / "simulated", 3)
-    assert networked["audit"] == {"replies": 15, "state_bytes": 10 * 2 * 8 * 5000, "caught": []}
+    assert networked["audit"] == simulated["audit"]
+    assert (networked["audit"]["replies"], networked["audit"]["state_bytes"]) == (15, 20 * 8 * 5000)
     for way in ("up", "down"):
         assert networked["bytes"][way]["message"] == simulated["bytes"][way]["message"]
 
@@ -259,7 +260,9 @@ def test_a_key_stays_banned_with_all_its_ids_after_restarts(
 
     summary = json.loads((second.out / "summary.json").read_text())
     assert caught(summary) == [(3, "wrong"), (4, "key")]
-    assert len(list(verify(second.out))) == 3  # and no warning of an honest device
+    assert (
+        sum(" was " in line for line in verify(second.out)) == 2
+    )  # and no warning of an honest device
     assert sorted(read_rounds(second.out)[-1]["rejected"]) == ["3", "4"]
 
 

@@ -6,12 +6,14 @@ from typing import Any
 
 import pytest
 from expected_errors import raises
+from marker_attack import marked
 from parity import run_simulated
 from samples import fresh_rng, small
 
-from comlad.audit import Verdict, Verifier
+from comlad.audit import Rollback, Verdict, Verifier
 from comlad.engine import DeviceState, device_messages
 from comlad.errors import ComladError
+from comlad.experiment import prepare, read_experiment
 from comlad_lab.cli import main
 from comlad_lab.verify import VerificationError, verify
 
@@ -34,10 +36,11 @@ def flip(file: Path, bit: int) -> None:
 def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> None:
     settings = "audit.strikes=2", f"audit.keep_replies={keeps}", "compressor.index=seeded"
 
-    _, first, second, rounds = verify(run(tmp_path, *settings, estimator={"kind": kind}), 3)
+    _, first, second, undone, rounds = verify(run(tmp_path, *settings, estimator={"kind": kind}), 6)
 
     assert first.startswith("confirmed: device 1 was warned in round 0")
     assert second.startswith("confirmed: device 1 was caught in round 1")
+    assert undone.startswith("recorded: rolled back 3 rounds in round 2, to before round 0")
     assert ("2 wrong" in rounds) == (keeps == "true")
 
 
@@ -153,7 +156,28 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
         coding=None,
     )
 
-    assert "13 updates from 3 rounds: 1 wrong" in list(verify(tmp_path, 3))[-1]
+    assert "21 updates from 5 rounds: 1 wrong" in list(verify(tmp_path, 5))[-1]
+
+
+@pytest.mark.parametrize("megabytes", [0, 1])
+def test_confirms_several_rollbacks(tmp_path: Path, megabytes: int) -> None:
+    settings = "devices.byzantine=[1, 3]", "attack.schedule.turns=4", "rounds=5"
+
+    lines = [*verify(run(tmp_path, *settings, f"audit.history_mb={megabytes}"), 1)]
+
+    assert sum(line.startswith("recorded: rolled back") for line in lines) == 2
+
+
+@pytest.mark.parametrize("keeps", [True, False])
+def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) -> None:
+    tables = marked(4, 11)
+    tables["audit"]["keep_replies"] = keeps
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Rollback, "_recompute", lambda *_: [(11, True)])
+        run_simulated(prepare(read_experiment(tables)), tmp_path)
+
+    with pytest.raises(VerificationError, match="round 12: the rollback differs"):
+        list(verify(tmp_path, 1))
 
 
 def test_refuses_a_run_without_audits(tmp_path: Path) -> None:
@@ -167,6 +191,6 @@ def test_confirms_a_run_with_a_compressed_downlink(tmp_path: Path) -> None:
     compressor = [{"kind": "round-robin", "keep": 0.5}, {"kind": "chunk-quantization"}]
     parts = {"compressor": compressor, "estimator": {"kind": "ef14"}, "downlink": {"bits": 1}}
 
-    _, _, caught, _ = verify(run(tmp_path, "audit.strikes=2", **parts), 3)
+    _, _, caught, _, _ = verify(run(tmp_path, "audit.strikes=2", **parts), 3)
 
     assert caught.startswith("confirmed: device 1 was caught in round 1")

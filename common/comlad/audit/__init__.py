@@ -7,15 +7,20 @@ The `Auditor` is a round hook. After each round, the engine's driver completes i
         audit.compute(states)    # fetched from the devices, as `audit.wanted()` lists them
     auditor.conclude()
 
-The idea is due to Gupta and Vaidya, arXiv 1912.09528. See docs/audits.md.
+Two more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the model,
+and `Reassignment` gives the subsets of silent and banned devices to the others.
+
+The idea of audits is due to Gupta and Vaidya, arXiv 1912.09528. See docs/audits.md.
 """
 
-from comlad.audit._auditor import Auditor, RoundAudit, StateRequest, reassigned
+from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
 from comlad.audit._cases import join_case, reply_arrays, reply_from_arrays, split_case
 from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
 from comlad.audit._comparison import could_give
 from comlad.audit._draw import Draw, expected_rounds
 from comlad.audit._kept_replies import KeptReplies
+from comlad.audit._reassignment import Reassignment
+from comlad.audit._rollback import Rollback
 from comlad.audit._settings import (
     COMMITMENT_BYTES,
     MAX_TOLERANCE,
@@ -36,6 +41,8 @@ __all__ = [
     "Draw",
     "KeptReplies",
     "RawReplies",
+    "Reassignment",
+    "Rollback",
     "RoundAudit",
     "SentReply",
     "StateRequest",
@@ -47,7 +54,6 @@ __all__ = [
     "has_negligible_tolerance",
     "join_case",
     "needs_commitments",
-    "reassigned",
     "reply_arrays",
     "reply_from_arrays",
     "rounds_alike",

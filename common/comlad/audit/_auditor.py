@@ -1,7 +1,7 @@
 """The auditor: a round hook that samples replies, verifies them, and bans devices.
 
-Round t is audited while the devices compute round t + 1. A wrong reply therefore stays in the
-model, and the device's reply to round t + 1 is the first one that is dropped.
+Round t is audited while the devices compute round t + 1. The device's reply to round t + 1 is
+therefore the first one that is dropped. `Rollback` removes its earlier wrong replies.
 
 Asynchronous rounds draw among all cached updates that have not been audited yet. Drawing among the
 new replies would give a slow attacker its full weight, but only a few audits.
@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-import numpy as np
 from numpy.random import Generator
 
 from comlad.audit._cases import join_case, split_case
@@ -128,7 +127,6 @@ class Auditor(RoundHook):
         rounds: T. A late failed audit extends the run.
         start: The server's state before the next round.
         saved: The auditor's state in the snapshot from which the run resumes.
-        copies: If given, the subsets of excluded devices are reassigned, except for these.
 
     Attributes:
         replies: The replies of the open round.
@@ -158,10 +156,9 @@ class Auditor(RoundHook):
         rounds: int,
         start: ServerState,
         saved: HookState | None = None,
-        copies: Collection[int] | None = None,
     ) -> None:
         self.settings, self.method, self.rounds = settings, method, rounds
-        self._roster, self._copies = roster, copies
+        self._roster, self._planned = roster, rounds
         self.heterogeneous = {*(settings.heterogeneous or ())}
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
@@ -189,8 +186,6 @@ class Auditor(RoundHook):
         self._recorded = len(self.findings)
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
-        if self._copies is not None:
-            plan = reassigned(plan, self._roster.last_excluded, self._copies)
         if plan.sent is not None:  # a device with a corrupted model would look Byzantine
             plan = replace(plan, checksum=model_checksum(plan.model))
         committed = self.committed if self.has_commitments else None
@@ -272,7 +267,7 @@ class Auditor(RoundHook):
             self._roster.evict(finding.device, finding.round + 1)
             # Extend the run after a warning too; otherwise a device could attack late and withhold
             # its state.
-            self.rounds = max(self.rounds, finding.round + 1 + self.settings.closing)
+            self.rounds = max(self.rounds, finding.round + 1 + self.settings.added_rounds)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
         """Ban the devices that share the certificate of a banned device."""
@@ -315,7 +310,9 @@ class Auditor(RoundHook):
         # Passed audits clear a strike, not time: a rarely drawn device could withhold forever.
         passed = self._passed.get(device, [])
         if kind == "unanswered" and len(passed) == self.settings.forgive:
-            earlier = [finding for finding in earlier if finding.round > passed[0]]
+            # Strikes that have extended the run stay, or a device could extend it forever.
+            cleared = min(passed[0], self._planned - self.settings.closing - 1)
+            earlier = [finding for finding in earlier if finding.round > cleared]
         count = 1 + sum(finding.kind == kind for finding in earlier)
         limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
         reason += f" ({count} of {limit} times)" if limit > 1 else ""
@@ -333,20 +330,3 @@ class Auditor(RoundHook):
                 if self.method.estimator.uses_last_model and not self.has_commitments:
                     self._last_model = replies.plan.model
         self.committed = committed
-
-
-def reassigned(plan: RoundPlan, excluded: Collection[int], copies: Collection[int]) -> RoundPlan:
-    """Reassign the subsets of excluded devices in round-robin order.
-
-    Every subset is skipped equally often. The order is cyclic rather than random, so that a
-    momentum averages it out. Subsets that are `copies` need no substitute.
-    """
-    if not excluded:
-        return plan
-    subsets = np.arange(len(plan.tasks))
-    needed = sorted(set(subsets.tolist()).difference(copies))
-    vacant = set(excluded).intersection(needed)
-    skipped = {needed[(plan.round * len(vacant) + i) % len(needed)] for i in range(len(vacant))}
-    substitutes, taken = sorted(skipped - vacant), sorted(vacant - skipped)
-    subsets[substitutes], subsets[taken] = taken, substitutes
-    return replace(plan, permutation=subsets)

@@ -1,6 +1,7 @@
 """The [audit] table."""
 
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Any
 
 from comlad.config import require
@@ -20,7 +21,7 @@ class Audit:
 
     Args:
         per_round: The number of replies to audit per round; a fraction is the probability of one
-            more (default: 1, or 0.1 if an audited device must upload its state).
+            more (default: 2, or 0.1 if an audited device must upload its state).
         alert: The number of rounds, at the start and after each failed audit, in which at least one
             reply is audited (default: 20 if `per_round` defaults to 0.1, otherwise 0).
         by_distance: The probability that a reply is drawn in proportion to its squared distance
@@ -35,8 +36,12 @@ class Audit:
         closing: The length of the closing phase. In these last rounds each device is audited once
             more on average, and all are audited in the final round. A failed audit extends the run
             to at least this many further rounds. 0 disables both.
-        reassign: With fixed tasks, let the other devices take turns at a banned device's subset.
-            Every device then receives all data.
+        rollback: When a device is banned, restore the model from before its first wrong update, and
+            repeat the rounds since then.
+        history_mb: The memory, in MB, for the models of the first rounds. A rollback repeats all
+            rounds that did not fit; with 0 it returns to the initial model.
+        reassign: With one subset per device, give the subsets of silent and banned devices to the
+            others. Every device then receives all data.
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
         keep_replies: Write all replies to disk, for comlad verify --rounds.
     """
@@ -49,6 +54,8 @@ class Audit:
     forgive: int = 5
     heterogeneous: tuple[int, ...] | None = None
     closing: int = 10
+    rollback: bool = True
+    history_mb: int | float = 256
     reassign: bool = True
     revoke: bool = True
     keep_replies: bool = False
@@ -63,6 +70,13 @@ class Audit:
         require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
         require(self.forgive >= 1, "forgive", self.forgive, "must be at least 1")
         require(self.closing >= 0, "closing", self.closing, "must be at least 0")
+        size = self.history_mb
+        require(0 <= size < inf, "history_mb", size, "must be finite and at least 0")
+
+    @property
+    def added_rounds(self) -> int:
+        """The number of rounds that must follow a failed audit; a rollback happens in the first."""
+        return max(self.closing, int(self.rollback))
 
     def check(self, participants: int) -> None:
         """Raise ConfigError if a round has fewer updates than are to be audited."""
@@ -79,7 +93,7 @@ class Audit:
             count += (participants - drawn) / (self.closing if left else 1)
         return count
 
-    def resolved(self, state: StateLayout, rounding: float) -> "Audit":
+    def resolved(self, state: StateLayout, rounding: float, participants: int) -> "Audit":
         """The table with its defaults; raises ConfigError if the `rounding_bound` is too wide."""
         if rounding > MAX_TOLERANCE:
             message = (
@@ -88,7 +102,8 @@ class Audit:
             )
             raise ConfigError(message, key="audit", code="conflict")
         is_rare = self.per_round is None and needs_commitments(state)
-        per_round, alert = (0.1, 20) if is_rare else (self.per_round or 1, 0)
+        # With one audit per round, attackers too often survive a burst that is long enough to harm.
+        per_round, alert = (0.1, 20) if is_rare else (self.per_round or min(2, participants), 0)
         return replace(self, per_round=per_round, alert=alert if self.alert is None else self.alert)
 
 

@@ -1,6 +1,6 @@
 """Hooks: features that observe rounds, such as audits, without being a stage of the method."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 from comlad.compression import Buffer, Payload
 from comlad.engine._cohort import Cohort
 from comlad.engine._plan import RoundPlan, ServerState
+from comlad.estimators import Vector
 
 
 class HookState(NamedTuple):
@@ -46,8 +47,12 @@ class RoundHook:
         """Prepare for the round to close. Return True to have distances measured."""
         return False
 
+    def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
+        """Return the state from which the run continues, which is normally the given one."""
+        return state
+
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        """See the server's state after the round."""
+        """See the server's state after the round's step, before any revision."""
 
     def record(self) -> Mapping[str, Any]:
         """The fields that the hook adds to the `Participation` of the last closed round."""

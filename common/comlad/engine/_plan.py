@@ -70,6 +70,7 @@ class ServerState:
         sent: The state of the downlink; None unless it is compressed.
         cache: The updates that the last round aggregated; empty if rounds are synchronous.
         buffers: The model's buffers, such as BatchNorm statistics, shape (B,).
+        discarded: The number of closed rounds that rollbacks have removed from the model.
     """
 
     round: int
@@ -82,6 +83,7 @@ class ServerState:
     sent: SentModel | None = None
     cache: UpdateCache = EMPTY_CACHE
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
+    discarded: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -83,7 +83,7 @@ def close_round(
         state.model,
         result.values,
         result.columns,
-        round=plan.round,
+        round=plan.round - state.discarded,
         state=state.step_state,
         may_overwrite=result.is_scratch,
     )
@@ -104,6 +104,7 @@ def close_round(
         sent=sent,
         cache=state.cache if plan.max_staleness else EMPTY_CACHE,
         buffers=buffers,
+        discarded=state.discarded,
     )
     distances = dict(zip(tally.devices, result.distances, strict=False))
     return new_state, Outcome(None, result.suspects, result.decode_failed, distances, stepped.norm)

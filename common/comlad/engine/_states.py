@@ -112,9 +112,9 @@ def states_after_round(
     for device, new in after.items():
         old = before.get(device, NO_STATE)
         states[device] = new
-        if new is old:  # the device did not participate
-            continue
         next_round = server_state.last_accepted.get(device, LastAccepted()).next_round
+        if new is old and next_round:  # the device did not participate, and keeps its state
+            continue
         expected = late[device] + 1 if late and device in late else server_state.round
         if next_round != expected and new.estimator:  # not accepted in this round
             # With Byz-VR-MARINA a device that missed a step starts again without a state.

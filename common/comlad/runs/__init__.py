@@ -19,7 +19,7 @@ from comlad.runs._bytes import (
 )
 from comlad.runs._device_table import device_table
 from comlad.runs._evaluation import Evaluation
-from comlad.runs._findings import AuditRecord, Finding, describe_audits
+from comlad.runs._findings import AuditRecord, Finding, RollbackRecord, describe_audits
 from comlad.runs._metrics import (
     Estimates,
     Metrics,
@@ -40,7 +40,7 @@ from comlad.runs._sites import SITE_PREFIX, SiteEvaluation, SiteReport, site_met
 from comlad.runs._staleness import staleness_advice, staleness_warnings, summarize_staleness
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
 from comlad.runs._summary import check_steps, made_no_step, model_sha256
-from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals
+from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals, summarize_audits
 
 __all__ = [
     "BYTE_UNITS",
@@ -62,6 +62,7 @@ __all__ = [
     "Metrics",
     "Participation",
     "ReplyMeasures",
+    "RollbackRecord",
     "RoundRecord",
     "RunReader",
     "RunState",
@@ -90,5 +91,6 @@ __all__ = [
     "site_metrics",
     "staleness_advice",
     "staleness_warnings",
+    "summarize_audits",
     "summarize_staleness",
 ]

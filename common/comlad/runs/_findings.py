@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from comlad.config import write_ids
 from comlad.runs._bytes import readable_bytes
 
 
@@ -81,13 +82,62 @@ class AuditRecord:
         )
 
 
+class RollbackRecord(NamedTuple):
+    """The search for the wrong updates of newly excluded devices, and the resulting rollback.
+
+    Args:
+        round: The round that ends with the restored model.
+        devices: The ids of the devices.
+        recomputed: The number of their updates that the server recomputed.
+        found: True if one of these differs from the update that was sent.
+        restored: The round whose starting model was restored; None if the model was clean.
+        discarded: The number of rounds that were removed from the model, and are repeated.
+    """
+
+    round: int
+    devices: list[int]
+    recomputed: int
+    found: bool
+    restored: int | None = None
+    discarded: int = 0
+
+    @property
+    def sentence(self) -> str:
+        """The outcome for logs and reports."""
+        devices = f"device{'s' * (len(self.devices) > 1)} {write_ids(self.devices)}"
+        if self.restored is None:
+            return (
+                f"no rollback in round {self.round}: the model has no wrong update from {devices}"
+            )
+        cause = f"which has the first wrong update from {devices}"
+        if not self.found:
+            cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
+        return (
+            f"rolled back {self.discarded:,} rounds in round {self.round}, to before round "
+            f"{self.restored}, {cause}"
+        )
+
+
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
-    """One line with the audit totals of a run's summary, followed by one line per finding."""
-    audit = summary["audit"]
+    """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
+    audit, planned = summary["audit"], summary["experiment"]["rounds"]
     text = f"{audit['replies']:,} updates recomputed"
     if audit["state_bytes"]:
         text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
-    if (added := summary["rounds"] - summary["experiment"]["rounds"]) > 0:
+    rollbacks = [RollbackRecord(**each) for each in audit["rollbacks"]]
+    if repeated := sum(each.discarded for each in rollbacks):
+        text += f"; {repeated:,} rounds discarded"
+    if (added := summary["rounds"] - planned - repeated) > 0:
         text += f"; {added} extra rounds after a failed audit near the end"
-    findings = [Finding(**each).sentence for each in audit["caught"]]
-    return [text if findings else f"{text}; all were correct", *findings]
+    gradients = audit["subset_gradients"]
+    cost = (
+        f"{sum(gradients.values()):,} subset gradients in total: {gradients['devices']:,} on "
+        f"devices, {gradients['audits']:,} for audits, {gradients['rollbacks']:,} for rollbacks"
+    )
+    findings = [Finding(**each) for each in audit["caught"]]
+    events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
+    sentences = [each.sentence for each in sorted(events, key=lambda each: each.round)]
+    searched = {device for each in rollbacks for device in each.devices}
+    if left := sorted({each.device for each in findings if each.out} - searched):
+        sentences.append(f"the model may contain wrong updates from devices {write_ids(left)}")
+    return [text if findings else f"{text}; all were correct", cost, *sentences]

@@ -8,7 +8,7 @@ from typing import Any
 
 from comlad.errors import ConfigError
 from comlad.runs._bytes import Bytes, DeviceBytes
-from comlad.runs._findings import AuditRecord
+from comlad.runs._findings import AuditRecord, RollbackRecord
 from comlad.runs._metrics import Metrics, finite, metrics_from_json, metrics_to_json
 from comlad.runs._sites import SiteReport
 
@@ -33,6 +33,7 @@ class Participation:
         excluded: The devices that are excluded from the run after a failed audit or a revoked
             certificate. If they participated, they also appear in `rejected`.
         audit: The audits of the round's replies; None if audits are off.
+        rollback: The search for the wrong updates of newly excluded devices, if there are any.
         steps: The number of local steps that a reply claimed, if a time budget cut them short.
         max_staleness: The setting in this round. If it is 0, the next three fields are empty.
         sent: The devices that were sent this round's model.
@@ -53,6 +54,7 @@ class Participation:
     participants: tuple[int, ...] | None = None
     excluded: frozenset[int] = frozenset()
     audit: AuditRecord | None = None
+    rollback: RollbackRecord | None = None
     steps: Mapping[int, int] = field(default_factory=dict)
     max_staleness: int = 0
     sent: frozenset[int] = frozenset()
@@ -151,6 +153,8 @@ class RoundRecord:
         line["rejected"] = _with_string_keys(self.participation.rejected)
         if self.participation.audit is not None:
             line |= self.participation.audit.to_json()
+        if self.participation.rollback is not None:
+            line["rollback"] = self.participation.rollback._asdict()
         line["bytes"], line["devices"] = self.bytes, self.device_bytes
         optional = {
             "excluded": sorted(self.participation.excluded),
@@ -212,6 +216,7 @@ class RoundRecord:
                 participants=tuple(line["participants"]) if "participants" in line else None,
                 excluded=frozenset(line.get("excluded", ())),
                 audit=AuditRecord.from_json(line),
+                rollback=RollbackRecord(**line["rollback"]) if "rollback" in line else None,
                 max_staleness=line.get("max_staleness", 0),
                 sent=frozenset(line.get("sent", ())),
                 arrived={int(i): round for i, round in line.get("arrived", {}).items()},

@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from comlad.runs._bytes import Bytes
-from comlad.runs._findings import Finding
+from comlad.runs._findings import Finding, RollbackRecord
 from comlad.runs._metrics import Metrics
 from comlad.runs._staleness import device_staleness
 from comlad.runs._totals import Totals
@@ -56,7 +56,7 @@ class RunStatus(NamedTuple):
     name: str
     state: RunState
     reason: str  # why the run ended early or is currently stalled; otherwise empty
-    rounds: int  # the planned total, T
+    rounds: int  # the planned total: T, and the rounds that rollbacks have discarded
     closed_rounds: int
     loss: float | None  # from the last evaluation; None if there was none, or if not finite
     accuracy: float | None
@@ -67,6 +67,7 @@ class RunStatus(NamedTuple):
     faults: Mapping[str, int]  # counts for `FAULTS` and for server-specific kinds
     devices: tuple[DeviceStatus, ...]
     audited: int  # the number of recomputed replies
+    rollbacks: tuple[str, ...]  # one sentence for each rollback
     rounds_per_second: float | None  # averaged over about ten seconds
     checkpoint_round: int | None  # the round at which the newest checkpoint resumes
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
@@ -83,7 +84,7 @@ class RunStatus(NamedTuple):
             name=printable(name),
             state=state,
             reason=printable(reason),
-            rounds=max(rounds, totals.rounds),  # audits can add rounds
+            rounds=max(rounds + totals.discarded, totals.rounds),  # audits can add rounds
             closed_rounds=totals.rounds,
             loss=totals.metrics.get("loss"),
             accuracy=totals.metrics.get("accuracy"),
@@ -94,6 +95,9 @@ class RunStatus(NamedTuple):
             faults=totals.faults,
             devices=tuple(_device_status(totals, i, out.get(i, "")) for i in range(totals.devices)),
             audited=totals.audited,
+            rollbacks=tuple(
+                RollbackRecord(**r).sentence for r in totals.rollbacks if r["discarded"]
+            ),
             rounds_per_second=None,
             checkpoint_round=None,
             certificates={},
@@ -112,7 +116,8 @@ class RunStatus(NamedTuple):
     def from_json(cls, table: Mapping[str, Any]) -> "RunStatus":
         """The inverse of `to_json`; invalid input raises KeyError, TypeError or ValueError."""
         devices = tuple(DeviceStatus(**device) for device in table["devices"])
-        return cls(**table)._replace(state=RunState(table["state"]), devices=devices)
+        state, rollbacks = RunState(table["state"]), tuple(table["rollbacks"])
+        return cls(**table)._replace(state=state, devices=devices, rollbacks=rollbacks)
 
 
 def _device_status(totals: Totals, device: int, caught: str) -> DeviceStatus:

@@ -57,6 +57,8 @@ class Totals:
         self.pending: list[int] = []  # likewise
         self.audited, self.state_bytes = 0, 0  # as in `AuditRecord`
         self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
+        self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
+        self.updates = 0  # the replies that devices computed while they were not excluded
         # As `RoundRecord.replies`, for each device's last measured reply.
         self.measured: dict[str, list[float | None]] = {
             name: [None] * devices for name in ("distance", "seconds")
@@ -74,6 +76,10 @@ class Totals:
         if self.simulated_seconds is not None or not record.round:
             self.simulated_seconds = record.simulated_seconds
         _add_to(self.phases, record.phases)
+        if (rollback := record.participation.rollback) is not None:
+            self.rollbacks = [*self.rollbacks, rollback._asdict()]
+            if rollback.discarded:  # the earlier losses no longer describe the model
+                self.loss_range = []
         if record.metrics:
             self.metrics, self.evaluated = record.metrics, self.rounds
             if (loss := record.metrics.get("loss")) is not None:
@@ -93,6 +99,11 @@ class Totals:
         self._add_claims(record)
         shares = {"devices": record.device_bytes, "streams": record.stream_bytes}
         self.add_bytes({"bytes": record.bytes, **shares, "framing": record.framing})
+
+    @property
+    def discarded(self) -> int:
+        """The number of rounds that rollbacks have removed from the model."""
+        return sum(rollback["discarded"] for rollback in self.rollbacks)
 
     @property
     def faults(self) -> dict[str, int]:
@@ -147,6 +158,8 @@ class Totals:
         for kind, counts in self.replies.items():
             for device in by_kind[kind]:
                 counts[device] += 1
+        invalid = record.participation.rejected.keys() - record.participation.excluded
+        self.updates += len(by_kind["accepted"]) + len(invalid)
         for device in by_kind["accepted"]:
             self.last_accepted[device] = record.round
         for name, numbers in record.replies.items():
@@ -225,6 +238,19 @@ class Totals:
         shares = {"devices": self.device_bytes, "streams": list(self.streams.values())}
         table = {"bytes": self.bytes, **shares, "framing": self.framing}
         return table if _has_traffic(self.bytes) else None
+
+
+def summarize_audits(totals: Totals, load: int) -> dict[str, Any]:
+    """The key `audit` of summary.json; `load` is the number of subsets in an update."""
+    searched = sum(rollback["recomputed"] for rollback in totals.rollbacks)
+    updates = {"devices": totals.updates, "audits": totals.audited, "rollbacks": searched}
+    return {
+        "replies": totals.audited,
+        "state_bytes": totals.state_bytes,
+        "caught": totals.findings,
+        "rollbacks": totals.rollbacks,
+        "subset_gradients": {name: load * count for name, count in updates.items()},
+    }
 
 
 def _has_traffic(counts: Bytes) -> bool:

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from comlad.engine import HookState, RoundPlan, ServerState
 from comlad.estimators import Vector
-from comlad.runs import SITE_PREFIX, Evaluation, Metrics, SiteEvaluation
+from comlad.runs import SITE_PREFIX, Evaluation, Metrics, RollbackRecord, SiteEvaluation
 
 
 class Best(NamedTuple):
@@ -35,6 +35,12 @@ class Selection(NamedTuple):
     @property
     def should_stop(self) -> bool:
         return self.settings.patience is not None and self.stale >= self.settings.patience
+
+    def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
+        """Forget the best model if it comes from a discarded round."""
+        if rollback is None or rollback.restored is None or self.best is None:
+            return self
+        return Selection(self.settings) if self.best.rounds > rollback.restored else self
 
     def after_server(self, state: ServerState, metrics: Metrics) -> "Selection":
         """Consider a model that the server has evaluated."""

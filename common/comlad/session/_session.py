@@ -94,6 +94,7 @@ class OpenRound:
 
     Attributes:
         estimator_states: The server's estimator states before the round, for devices to recover.
+        discarded: The number of rounds that earlier rollbacks have discarded.
         is_measured: True if the record includes the distance and the duration of each reply.
         reply_seconds: The time from the broadcast to the reply, by the devices of each stream.
         attack_sees_cache, reports: As in `Participation`.
@@ -106,6 +107,7 @@ class OpenRound:
         self.plan: RoundPlan = replies.plan
         self.cohort: Cohort = replies.cohort
         self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
+        self.discarded = state.discarded
         self.reply_seconds: dict[tuple[int, ...], float] = {}
         self.attack_sees_cache = False
         self.reports: dict[int, SiteReport] = {}
@@ -264,10 +266,16 @@ class Session:
     def close_round(self, opened: OpenRound) -> ClosedRound:
         """Aggregate the accepted replies and update the model."""
         measure = any([opened.is_measured, *(hook.closing() for hook in self.hooks)])
-        tally = self.roster.close(opened.cohort)
-        self.state, outcome = close_round(self.state, opened.replies, tally, measure=measure)
+        before, tally = self.state, self.roster.close(opened.cohort)
+        stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
+        self.state = stepped
         for hook in self.hooks:
-            hook.closed(self.state, outcome.distances)
+            self.state = hook.revised(self.state, self._job.initial_model)
+        if self.state is not stepped:
+            norm = float(np.linalg.norm(self.state.model - before.model))
+            outcome = replace(outcome, update_norm=norm)
+        for hook in self.hooks:
+            hook.closed(stepped, outcome.distances)
         self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
         sites, plan, cohort = None, opened.plan, opened.cohort
         if opened.reports:
@@ -320,7 +328,8 @@ class Session:
         """Return True if the model after this round is due for evaluation."""
         rounds = closed.state.round
         is_last = rounds == self.rounds or self._stops_early
-        return is_last or self._job.evaluation.is_due(rounds, self._job.rounds)
+        is_rolled_back = closed.state.discarded > closed.opened.discarded
+        return is_last or is_rolled_back or self._job.evaluation.is_due(rounds, self._job.rounds)
 
     def may_stop_after(self, closed: ClosedRound) -> bool:
         """Return True if this round must be recorded before the next one opens."""
@@ -374,7 +383,8 @@ class Session:
         self.totals.add(record)
         evaluated, self._evaluated = self._evaluated, None
         if evaluated is not None and self._job.evaluation.monitored in record.metrics:
-            selection = self._selection.after_server(evaluated, record.metrics)
+            kept = self._selection.after_rollback(record.participation.rollback)
+            selection = kept.after_server(evaluated, record.metrics)
             self._selection, self._latest = selection, self._latest._replace(selection=selection)
         if self._latest.state.round == record.round + 1:
             self._recorded = self._latest

@@ -36,8 +36,8 @@ class Snapshot:
         arrays: Arrays by path: "model", "buffers", "aggregate", "last_accepted" (rows of device id,
             next round and checksum), "samples" (rows of device id and count), "STAGE/NAME" for the
             aggregator, step and downlink, "estimators/DEVICE/NAME", "hooks/HOOK/NAME",
-            "cache/DEVICE/FIELD" with the fields of `CachedUpdate`, and "rejected" (see
-            `UpdateCache`). In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of
+            "cache/DEVICE/FIELD" with the fields of `CachedUpdate`, "discarded", and "rejected"
+            (see `UpdateCache`). In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of
             `DeviceState`, and "busy/ROUND/NAME" for the plans that busy devices were sent. A
             simulated clock adds "delta_base".
         summary: JSON values: the "initial" metrics, the "totals", the values of the "hooks", and
@@ -74,6 +74,7 @@ class Snapshot:
                 for device, update in state.cache.updates.items()
             },
             "rejected": np.array(sorted(state.cache.rejected)) if state.cache.rejected else None,
+            "discarded": np.array([state.discarded]) if state.discarded else None,
             "hooks": {name: hook.arrays for name, hook in hooks.items()},
             "devices": {device: each._asdict() for device, each in device_states.items()},
         }
@@ -110,6 +111,7 @@ class Snapshot:
             sent=method.downlink.start(model, self._under("downlink")),
             cache=UpdateCache(updates, frozenset(map(int, self.arrays.get("rejected", ())))),
             buffers=buffers,
+            discarded=int(self.arrays.get("discarded", [0])[0]),
         )
 
     def with_transit(

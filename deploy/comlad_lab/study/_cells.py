@@ -66,7 +66,10 @@ class Cells:
             require(known, "[table] value", first, "must be a metric", hint, code="conflict")
         self.at: Axis = options.at or ("rounds" if options.target is None else "bytes")
         # Runs are compared at the last round, byte count or time that all of them reach.
-        self.limit = min((run.axis(self.at)[-1] for run in results.finished), default=0.0)
+        ends = (
+            x.axis(self.at)[-1] - x.added_rounds * (self.at == "rounds") for x in results.finished
+        )
+        self.limit = min(ends, default=0.0)
         self.target = self._common_target() if options.target == "common" else options.target
         self.rows, self.across = self._axes()
         self.columns = self.values

@@ -41,7 +41,7 @@ from comlad_deploy.files import write_file
 from comlad_lab.text import devices_in_a_round
 
 # Increase this whenever the same experiment gives different results than before.
-_VERSION = 5
+_VERSION = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +61,8 @@ class RunResult:
         skipped: The number of rounds without a step.
         failure: The reason why the run ended early or did not start.
         caught: The device and round of each audit that excluded a device.
+        added_rounds: The rounds by which rollbacks and late failed audits extended the run.
+        subset_gradients: The computation of an audited run, on devices and server; otherwise 0.
         traffic: The cumulative bytes in both directions, at the outermost layer that was counted.
         round_seconds: The mean duration of each part of a round on emulated links.
         is_distorted: True if the link emulator could not keep up.
@@ -81,6 +83,8 @@ class RunResult:
     failure: str | None = None
     warnings: Sequence[str] = field(default_factory=list)
     caught: Sequence[Sequence[int]] = field(default_factory=list)
+    added_rounds: int = 0
+    subset_gradients: int = 0
     traffic: Sequence[int] = ()
     round_seconds: Mapping[str, float] = field(default_factory=dict)
     is_distorted: bool = False
@@ -143,7 +147,9 @@ class RunResult:
         """A metric at the end, or interpolated where the rounds, bytes or seconds reach a limit.
 
         Also accepts "uplink_bytes" and "seconds". NaN if the run failed or lacks the metric.
+        A limit on the rounds does not count the `added_rounds`, which repair the model.
         """
+        limit += self.added_rounds if axis == "rounds" else 0
         curves = {"uplink_bytes": self.uplink, "seconds": self.seconds, **self.metrics}
         values = curves.get(metric, ())
         if self.failure is not None or not values:
@@ -333,7 +339,7 @@ def result_of(
     """Build a result from the contents of summary.json and the evaluations during training."""
     initial = 0, {**metrics_from_json(summary["initial"]), **(initial_sites or {})}, 0, 0.0, 0
     network = summary.get("network", {})
-    findings = summary.get("audit", {}).get("caught", ())
+    audit = summary.get("audit", {})
     return RunResult.of_curve(
         [initial, *evaluations],
         bytes=summary["bytes"],
@@ -343,7 +349,9 @@ def result_of(
         skipped=summary.get("skipped", {"rounds": 0})["rounds"],
         failure=summary.get("stopped"),
         warnings=[*summary.get("weights", {}).get("warnings", ()), *summary.get("warnings", ())],
-        caught=[[each["device"], each["round"]] for each in findings if each["out"]],
+        caught=[[each["device"], each["round"]] for each in audit.get("caught", ()) if each["out"]],
+        added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
+        subset_gradients=sum(audit.get("subset_gradients", {}).values()),
         round_seconds=network.get("round_seconds", {}),
         is_distorted=network.get("is_distorted", False),
         is_simulated="simulated_seconds" in summary,

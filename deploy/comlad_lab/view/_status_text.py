@@ -153,9 +153,11 @@ def _metrics(status: RunStatus) -> list[str]:
 
 
 def _caught_texts(status: RunStatus) -> list[str]:
-    """One sentence for each of the first few devices that audits have excluded."""
+    """One sentence for each of the first few excluded devices, and for the last rollback."""
     texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
-    return texts if len(texts) <= 4 else [*texts[:3], f"{len(texts) - 3} more devices excluded"]
+    if len(texts) > 4:
+        texts[3:] = [f"{len(texts) - 3} more devices excluded"]
+    return [*texts, *map(printable, status.rollbacks[-1:])]
 
 
 def _devices_text(status: RunStatus) -> str:

@@ -60,6 +60,8 @@ _WARNINGS = {
     "cut_off": "cut off {devices}: {reason}",
     "revoked": "closed the connection of {devices}: {reason}",
     "caught": "{reason}",
+    "searching": "recomputing the earlier updates of {devices}",
+    "rollback": "{reason}",
     "repeated": "{reason}; the round stays open",
     "warning": "{reason}",
     "stopping": "stopping: {reason}",

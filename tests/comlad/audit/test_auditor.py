@@ -111,11 +111,11 @@ def test_works_with_other_components(changes: dict[str, Any]) -> None:
 def test_excludes_at_the_last_strike_from_the_next_round_on() -> None:
     records = finish(Simulation(audited("audit.per_round=5", "audit.strikes=2")))
 
-    assert [sorted(each.participation.rejected) for each in records] == [[]] * 2 + [[1, 3]] * 4
+    assert [sorted(each.participation.rejected) for each in records] == [[]] * 2 + [[1, 3]] * 7
     assert not any(each.stray for each in records)
 
 
-@pytest.mark.parametrize(("closing", "rounds", "caught"), [(0, 6, 0), (1, 7, 2)])
+@pytest.mark.parametrize(("closing", "rounds", "caught"), [(0, 6, 0), (1, 13, 2)])
 def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caught: int) -> None:
     simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": closing}))
 
@@ -155,6 +155,25 @@ def test_passed_audits_clear_the_strikes_for_a_missing_state(
 
     assert {each.round for each in found} == withheld
     assert [each.round for each in found if each.out] == ([out] if out else [])
+
+
+def test_forgiven_strikes_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    compute = RoundAudit.compute
+
+    def withhold_in_the_last_round(audit: RoundAudit, states: dict[int, Any]) -> None:
+        is_last = audit.plan.round + 1 == simulation.session.rounds
+        compute(audit, {**states, 0: None} if is_last and 0 in states else states)
+
+    monkeypatch.setattr(RoundAudit, "compute", withhold_in_the_last_round)
+    audit = {"per_round": 5, "closing": 4, "forgive": 2}
+    simulation = Simulation(
+        audited("devices.byzantine=0", audit=audit, estimator={"kind": "momentum"})
+    )
+
+    for _ in range(6 + 3 * 4):
+        simulation.run_round()
+
+    assert simulation.session.is_over
 
 
 def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
@@ -247,7 +266,7 @@ class TestTheTable:
         written = write_experiment(prepared.experiment)
 
         assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
-        assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", 1)
+        assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", 2)
         assert read_experiment(written) == prepared.experiment
         assert not run_warnings(prepared)
 
@@ -283,7 +302,7 @@ class TestTheTable:
 def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
     prepared = audited("rounds=28", audit=table)
     session, rng, drawn = Simulation(prepared).session, fresh_rng(), 0
-    (auditor,), opened = session.hooks, session.open_round()
+    auditor, opened = session.hooks[0], session.open_round()
     assert isinstance(auditor, Auditor)
     auditor.generator = lambda _: rng
 

@@ -37,8 +37,7 @@ def honest(**changes: Any) -> Prepared:
 def replies(prepared: Prepared, rounds: int) -> Iterator[Case]:
     """The audited reply of device 0 in each round."""
     simulation = Simulation(prepared)
-    (auditor,) = simulation.session.hooks
-    assert isinstance(auditor, Auditor)
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
     for _ in range(rounds):
         simulation.run_round()
         yield auditor.audit.verdicts[0][0]

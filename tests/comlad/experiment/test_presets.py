@@ -69,7 +69,7 @@ class TestOneKeyChangesOneThing:
         experiment = small(audit={"alert": 3}).experiment
 
         assert describe_filled_in(experiment) == [
-            "[audit] sets audit.per_round = 1",
+            "[audit] sets audit.per_round = 2",
             'coding.load = 2 sets coding.tasks = "redrawn"',
         ]
 

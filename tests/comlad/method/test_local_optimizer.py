@@ -113,7 +113,7 @@ class TestEveryPreset:
 
         assert [each["device"] for each in audit["caught"]] == [4]
         vectors = 1 if coordinates == "all" else 2
-        assert audit["state_bytes"] == 2 * 4 * 8 * (vectors * Q + 1)  # rounds, devices, float64
+        assert audit["state_bytes"] == 3 * 4 * 8 * (vectors * Q + 1)  # rounds, devices, float64
 
 
 @pytest.mark.parametrize(
@@ -123,8 +123,7 @@ def test_a_forged_state_fails_the_audit(name: str, value: float) -> None:
     simulation = Simulation(with_preset("round-robin", "audit.per_round=5"))
     simulation.run_round()
     simulation.run_round()
-    (auditor,) = simulation.session.hooks
-    assert isinstance(auditor, Auditor)
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
     audit: Any = auditor.audit
     case, verdict = audit.verdicts[0]
     forged = {**case.before, name: case.before[name] + value}

@@ -175,7 +175,7 @@ def test_a_false_claim_fails_the_audit_and_never_changes_the_model() -> None:
             sent = replace(payload, steps=claim * (device == 2))
             assert not opened.inbox.receive((device,), reply_to(opened.plan, [sent]))
         model = session.close_round(opened).state.model
-        auditor: Any = session.hooks[0]
+        auditor: Any = next(hook for hook in session.hooks if hook.name == "audit")
         auditor.audit.compute({})
         auditor.conclude()
         results.append((model_sha256(model), [each.device for each in auditor.findings]))

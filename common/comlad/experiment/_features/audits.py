@@ -4,6 +4,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
+import numpy as np
+
 from comlad.aggregation import (
     AdaptiveRobustClipping,
     Clipping,
@@ -14,11 +16,13 @@ from comlad.audit import (
     COMMITMENT_BYTES,
     Audit,
     Auditor,
+    Reassignment,
+    Rollback,
     arithmetic_risk,
     has_negligible_tolerance,
     needs_commitments,
 )
-from comlad.coding import DecodableCoding
+from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
 from comlad.datasets import (
     weights_by_samples,
@@ -30,7 +34,7 @@ from comlad.experiment._features.base import Feature
 from comlad.experiment._loaded import Loaded
 from comlad.method import Method
 from comlad.problems import Objective, rounding_bound
-from comlad.runs import Totals
+from comlad.runs import Totals, summarize_audits
 
 
 @dataclass(frozen=True)
@@ -48,7 +52,12 @@ class Audits(Feature):
             are_ids = all(0 <= device < count for device in ids)
             require(are_ids, "heterogeneous", ids, f"must be device ids from 0 to {count - 1}")
         rounding = rounding_bound(objective, experiment.sampling.batch_size)
-        return replace(experiment, audit=self.settings.resolved(experiment.device_state, rounding))
+        return replace(
+            experiment,
+            audit=self.settings.resolved(
+                experiment.device_state, rounding, experiment.devices.participants
+            ),
+        )
 
     def run_warnings(self, run: Loaded, method: Method) -> Iterator[str]:
         experiment, aggregator = run.experiment, run.experiment.aggregator
@@ -103,20 +112,24 @@ class Audits(Feature):
         start: ServerState,
         saved: Mapping[str, HookState],
     ) -> Iterator[RoundHook]:
-        copies = run.data.copies if reassigns_subsets(run.experiment) else None
-        rounds, state = run.experiment.rounds, saved.get(Auditor.name)
-        yield Auditor(
-            self.settings, method, roster, rounds=rounds, start=start, saved=state, copies=copies
-        )
+        if reassigns_subsets(run.experiment):  # first, so that the auditor sees the final plan
+            yield Reassignment(roster, run.data.copies, saved.get(Reassignment.name))
+        given: dict[str, Any] = {"rounds": run.experiment.rounds, "start": start}
+        auditor = Auditor(self.settings, method, roster, **given, saved=saved.get(Auditor.name))
+        yield auditor
+        if self.settings.rollback:
+            yield Rollback(auditor, roster, **given, saved=saved.get(Rollback.name))
 
     def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        counts = {"replies": totals.audited, "state_bytes": totals.state_bytes}
-        return {"audit": {**counts, "caught": totals.findings}}
+        everyone = np.arange(totals.devices)
+        load = run.experiment.coding.subsets(everyone[:1], everyone).shape[1]
+        return {"audit": summarize_audits(totals, load)}
 
 
 def reassigns_subsets(experiment: Experiment) -> bool:
-    """Return True if devices keep their subsets, and share those of excluded devices."""
-    if experiment.audit is None or not experiment.audit.reassign or not experiment.keeps_subsets:
+    """Return True if the subsets of silent and excluded devices go to the other devices."""
+    coding, audit = experiment.coding, experiment.audit
+    if audit is None or not audit.reassign or type(coding) is not Cyclic or coding.load > 1:
         return False
     # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
     return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

@@ -81,10 +81,11 @@ function describeUnlike(devices) {
   return sentences.join(' ') + (builds.length > 5 ? ' More builds differ as well.' : '');
 }
 
-/** The number of audits, and one sentence for each of the first five excluded devices. */
-function describeAudits({ audited, devices }) {
+/** The number of audits, and one sentence for each of the first five excluded devices and rollbacks. */
+function describeAudits({ audited, devices, rollbacks }) {
   const out = devices.filter(({ caught }) => caught);
   const sentences = out.slice(0, 5).map(({ device, caught }) => `Device ${device} was ${caught}.`);
+  sentences.push(...rollbacks.slice(0, 5).map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`));
   return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} excluded.`, ...sentences].join('\n');
 }
 

@@ -1,0 +1,202 @@
+"""Rollback: remove every wrong update of an excluded device from the model.
+
+When an audit excludes a device, the server recomputes that device's accepted replies from the first
+round on, and restores the model from before the first one whose bytes differ. A reply that it
+cannot check counts as wrong, so a short history or different rounding costs rounds, but never
+leaves a wrong update in the model. Each device is searched once, and forces at most one rollback.
+
+Round numbers never go back. The round after the audit ends with the restored model instead of a
+step, and the run is extended by the discarded rounds. Repeated rounds thus have new tasks and new
+audits, the record stays append-only, and devices need no new message. The server optimizer gets
+its earlier state and learning rate back. All other state starts empty, as in round 0.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+
+from comlad.audit._auditor import Auditor
+from comlad.audit._history import Arrays, History
+from comlad.compression import Buffer
+from comlad.engine import (
+    Assignment,
+    Cohort,
+    DeviceGroup,
+    DeviceStates,
+    HookState,
+    LastAccepted,
+    Roster,
+    RoundHook,
+    RoundPlan,
+    ServerState,
+    device_messages,
+    plan_round,
+)
+from comlad.estimators import Vector
+from comlad.rng import device_key
+from comlad.runs import RollbackRecord
+
+_STEP = "step/"
+
+
+class Rollback(RoundHook):
+    """Keeps the history of an audited run, and rolls the model back after an exclusion.
+
+    The history has one entry for each round that is part of the model, up to [audit] history_mb.
+    It keeps the first rounds, because a later model is clean only if all earlier updates are.
+
+    Args:
+        auditor: Excludes devices, and has the replies of the open round.
+        roster: Forgets the replies that are in transit at a rollback.
+        rounds: T.
+        start: The server's state before the next round.
+        saved: The hook's state in the snapshot from which the run resumes.
+
+    Attributes:
+        last: The result of the search in the last closed round; None if it had none.
+    """
+
+    name = "rollback"
+
+    def __init__(
+        self,
+        auditor: Auditor,
+        roster: Roster,
+        *,
+        rounds: int,
+        start: ServerState,
+        saved: HookState | None = None,
+    ) -> None:
+        self._auditor, self._method, self._roster = auditor, auditor.method, roster
+        values, arrays = saved or ({"searched": (), "unchecked": ()}, {})
+        self._history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
+        self._searched = set[int](values["searched"])
+        # The devices with an accepted reply in a round that did not fit into the history.
+        self._unchecked = set[int](values["unchecked"])
+        self._found: tuple[RollbackRecord, int | None] | None = None  # with the entry to restore
+        self.last: RollbackRecord | None = None
+        self._planned = rounds
+        auditor.rounds = max(auditor.rounds, rounds + start.discarded)
+
+    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+        self._before = state
+        return plan
+
+    @property
+    def suspects(self) -> list[int]:
+        """The devices that were excluded before the open round, and have not been searched yet."""
+        round, findings = self._before.round, self._auditor.findings
+        return sorted({f.device for f in findings if f.out and f.round < round} - self._searched)
+
+    def search(self) -> Iterator[bool]:
+        """Find the first wrong reply of the `suspects`, and yield True after each recomputation.
+
+        A server calls this before it closes a round, so that it can run the steps in a thread.
+        """
+        if not (devices := self.suspects):
+            return
+        recomputed, first, is_wrong = 0, None, False
+        for position, is_wrong in self._recompute(devices):
+            recomputed += 1
+            if is_wrong:
+                first = position
+                break
+            yield True
+        if first is None and not self._unchecked.isdisjoint(devices):
+            first = max(len(self._history) - 1, 0)
+        self._searched.update(devices)
+        self._found = RollbackRecord(self._before.round, devices, recomputed, is_wrong), first
+
+    def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
+        for _ in self.search():
+            pass
+        (self.last, position), self._found = self._found or (None, None), None
+        before = self._before
+        del self._before  # it holds the old optimizer state
+        if self.last is None or position is None:
+            is_complete = len(self._history) == before.round - before.discarded
+            if not (is_complete and self._history.append(self._entry(before))):
+                self._unchecked |= self._auditor.replies.cohort.accepted
+            return state
+        entry = self._history[position] if len(self._history) else {"model": initial_model()}
+        self._history.truncate(position)
+        self._unchecked, self._roster.busy = set(), {}
+        discarded, model = state.round - position, entry["model"]
+        self._auditor.rounds = max(self._auditor.rounds, self._planned + discarded)
+        self.last = self.last._replace(
+            restored=int(entry["round"][0]) if "round" in entry else state.discarded,
+            discarded=discarded - state.discarded,
+        )
+        step = {key.removeprefix(_STEP): entry[key] for key in entry if key.startswith(_STEP)}
+        sent = self._method.downlink.start(model, {})
+        return ServerState(state.round, model, step_state=step, sent=sent, discarded=discarded)
+
+    def record(self) -> Mapping[str, Any]:
+        return {"rollback": self.last}
+
+    def state(self) -> HookState:
+        values = {"searched": sorted(self._searched), "unchecked": sorted(self._unchecked)}
+        return HookState(values, {"history": self._history.data})
+
+    def _entry(self, before: ServerState) -> Arrays:
+        """The state before the closing round, its plan, and the digests of its accepted replies."""
+        replies = self._auditor.replies
+        plan, cohort, sent = replies.plan, replies.cohort, replies.sent
+        rows, digests = [], b""
+        for device in sorted(cohort.accepted):
+            own = cohort.plans.get(cohort.round_of(device), plan)
+            last = own.last_accepted[device].next_round if own.last_accepted else 0
+            rows.append((device, own.round, last, cohort.steps.get(device, 0)))
+            digests += _digest(sent[device].values, sent[device].indices)
+        arrays = {
+            "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
+            "model": before.model,
+            "sent": None if plan.model is before.model else plan.model,
+            "permutation": plan.permutation,
+            "replies": np.array(rows, np.uint32).reshape(-1, 4),
+            "digests": np.frombuffer(digests, np.uint8).reshape(-1, sha256().digest_size),
+            **{_STEP + name: array for name, array in before.step_state.items()},
+        }
+        return {name: array for name, array in arrays.items() if array is not None}
+
+    def _recompute(self, devices: list[int]) -> Iterator[tuple[int, bool]]:
+        """Run these devices honestly. Yield the position of each reply, and whether it differs."""
+        method, positions = self._method, dict[int, int]()  # by round
+        # By device id and `LastAccepted.next_round`. A skipped round leads to a state never used.
+        states: dict[int, dict[int, DeviceStates]] = {device: {} for device in devices}
+        for position in range(len(self._history)):
+            entry = self._history[position]
+            positions[int(entry["round"][0])] = position
+            rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
+            for (device, round, last, steps), digest in rows:
+                if device not in states:
+                    continue
+                planned = entry if positions[round] == position else self._history[positions[round]]
+                assignment = self._assignment(planned, device, last, steps)
+                group = DeviceGroup(method, (device,), (device_key(method.seed, device),))
+                before = states[device].get(last, {})
+                (own,), after = device_messages(group, assignment, before)
+                states[device] = {last: before, round + 1: after}
+                assert own is not None  # an honest device always replies
+                yield position, _digest(own.value_bytes, own.index_bytes) != digest.tobytes()
+
+    def _assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
+        """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
+        method, model = self._method, entry.get("sent", entry["model"])
+        round, full_round, max_staleness = entry["round"].tolist()
+        state = ServerState(round, model, sent=method.downlink.start(model, {}))
+        planned = plan_round(method, state, None, max_staleness).assignment_for([device])
+        return replace(
+            planned.with_steps([steps], method.local.settings.steps),
+            permutation=entry.get("permutation"),
+            full_round=bool(full_round),
+            last_accepted=planned.last_accepted and (LastAccepted(last),),
+        )
+
+
+def _digest(values: Buffer, indices: bytes) -> bytes:
+    """Unlike `SentReply.digest`, this omits the commitments, and fixes where the values end."""
+    return sha256(sha256(values).digest() + indices).digest()

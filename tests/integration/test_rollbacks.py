@@ -1,0 +1,135 @@
+"""Rollbacks over gRPC."""
+
+from itertools import repeat
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cluster import PATIENCE_S, devices, free_address, read_rounds, serving, wait_until
+from loopback import loopback_server
+from marker_attack import MARKED, marked
+from parity import run_simulated
+
+from comlad.audit import Rollback
+from comlad.experiment import prepare, read_experiment
+from comlad.runs import RunReader, describe_audits
+from comlad_lab.replay import replay_run
+from comlad_lab.verify import verify
+from comlad_lab.view._status_text import status_line
+
+pytestmark = pytest.mark.integration
+
+DEVICES = {"count": 5, "byzantine": [1], "deadline_s": PATIENCE_S}
+DM21 = {"estimator": {"kind": "byz-dm21"}, "compressor": {"kind": "top-k", "keep": 0.5}}
+ADAMW = {"steps": 2, "optimizer": {"kind": "adamw", "learning_rate": 0.01}}
+SENTENCE = "rolled back 9 rounds in round 12, to before round 4"
+
+KILLED_STEP = '''
+import itertools, os, pathlib, signal
+from dataclasses import dataclass
+
+steps = itertools.count()
+
+@dataclass(frozen=True)
+class Killed:
+    """Gradient descent in a server that is killed once, before step number `at`."""
+
+    at: int
+
+    def __call__(self, model, aggregate, round, state):
+        if next(steps) == self.at and not (flag := pathlib.Path(__file__ + ".killed")).exists():
+            flag.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return model - 0.1 * aggregate, state
+'''
+
+
+def assert_is_clean_and_repeatable(out: Path) -> None:
+    assert not np.load(out / "model.npy")[MARKED].any()
+    assert any(SENTENCE in line for line in verify(out, rounds=1))
+    list((run := RunReader(out)).read())
+    assert replay_run(run, None).equal
+    assert SENTENCE in status_line(run.status())
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "changes",
+    [
+        DM21 | {"downlink": {"bits": 8}},
+        {"step": {"kind": "adam", "learning_rate": 0.01}, "downlink": {"delta": True}},
+        pytest.param({"local": ADAMW}, marks=pytest.mark.torch),
+    ],
+)
+def test_rolls_back_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> None:
+    prepared = prepare(read_experiment(marked(4, 11, devices=DEVICES, **changes)))
+
+    with loopback_server(prepared, tmp_path) as server, server.devices([0, 2], [3, 4]):
+        server.connect([1])
+        summary = server.finish()
+
+    simulated = run_simulated(prepared, tmp_path / "simulated")
+    assert all(summary[key] == simulated[key] for key in ("model_sha256", "audit", "faults"))
+    assert "lost_states" not in summary
+    assert_is_clean_and_repeatable(server.out)
+    (event,) = [each for each in server.events if each["event"] == "rollback"]
+    assert event["reason"].startswith(SENTENCE)
+    lines = read_rounds(server.out)
+    assert summary["bytes"]["up"]["payload"] == sum(x["bytes"]["up"]["payload"] for x in lines)
+
+
+def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: Path) -> None:
+    tables = marked(4, 11, devices=DEVICES)
+
+    with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
+        patch.setattr(Rollback, "_recompute", lambda *_: repeat((0, False)))  # never ends
+        with server.devices([0, 2, 3, 4]):
+            server.connect([1])
+            wait_until(lambda: server.count("searching") > 0, "the search")
+            server.stop()
+    assert "may contain wrong updates" in describe_audits(server.summary())[-1]
+
+    with loopback_server(tables, tmp_path, resume=True) as server, server.devices([0, 2, 3, 4]):
+        server.finish()
+
+    assert_is_clean_and_repeatable(server.out)
+
+
+def test_drops_the_asynchronous_updates_of_discarded_rounds(tmp_path: Path) -> None:
+    tables = marked(devices=DEVICES | {"max_staleness": 20, "grace": 1.0})
+    tables |= {"estimator": {"kind": "ef21"}, "audit": {"per_round": 5}}
+    tables["attack"]["schedule"] = {"first": 4}
+    tables["rounds"] = 40
+
+    with loopback_server(tables, tmp_path) as server, server.devices([0], [2], [3], [4]):
+        server.connect([1])
+        (rollback,) = server.finish()["audit"]["rollbacks"]
+
+    assert rollback["restored"] >= 4
+    assert not np.load(server.out / "model.npy")[MARKED].any()
+    assert len([*verify(server.out, rounds=1)]) == 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("step", "every"), [(12, 4), (14, 5), (17, 5)])
+def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None:
+    """Step 12 lies between the search and the restoration of the model."""
+    (file := tmp_path / "killed.py").write_text(KILLED_STEP)
+    tables = marked(4, 11, devices=DEVICES, step={"kind": f"{file}:Killed", "at": step}, **DM21)
+    tables["audit"]["keep_replies"], address = True, free_address()
+    attack = "--attack", f"{tables['attack']['kind']}", "--set", "schedule.rounds=[4, 11]"
+    options = "--checkpoint-every", every
+
+    with (
+        devices(address, "0,2-4"),
+        devices(address, 1, options=attack, program="comlad_device.byzantine"),
+    ):
+        with serving(tables, tmp_path, *options, listen=address) as first:
+            assert first.end()[0] == -9
+        with serving(tables, tmp_path, *options, "--resume", listen=address) as second:
+            summary = second.finish()
+
+    assert (summary["rounds"], len(summary["audit"]["caught"])) == (21, 1)
+    assert "lost_states" not in summary
+    assert_is_clean_and_repeatable(second.out)
