@@ -152,7 +152,7 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 
 # These targets write pages to docs/. Finished runs are cached there (ignored by git).
 audits: $(VENV)/.lab
-	$(BIN)/comlad study audits.toml audits-rare.toml --out docs/audits
+	$(BIN)/comlad study audits.toml audits-adaptive.toml audits-rare.toml --out docs/audits
 
 robustness: $(VENV)/.lab
 	$(BIN)/comlad study robustness.toml --out docs/robustness

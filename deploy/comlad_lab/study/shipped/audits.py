@@ -1,4 +1,4 @@
-"""Two measures for the audit studies."""
+"""Measures for the audit studies."""
 
 from comlad_lab.study import RunResult
 
@@ -11,3 +11,8 @@ def caught(run: RunResult) -> float:
 def final_accuracy(run: RunResult) -> float:
     """Accuracy of the final model."""
     return run.final["accuracy"]
+
+
+def subset_gradients(run: RunResult) -> float:
+    """Subset gradients on devices and server."""
+    return run.subset_gradients
