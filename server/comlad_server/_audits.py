@@ -196,7 +196,7 @@ class Audits(ServerHook):
             return
         while not audit.is_complete:
             states = await self._states(audit)
-            if self._seconds > _LONG_AUDIT_S:
+            if self._seconds > _LONG_AUDIT_S or audit.lookbacks:
                 await asyncio.to_thread(self._compute, audit, states)
             else:
                 self._compute(audit, states)
@@ -204,7 +204,7 @@ class Audits(ServerHook):
         self._round_began = time.monotonic()
         if audit.state_bytes and closed.state.round == self._auditor.rounds:  # no round is open
             self._connections.count_traffic(closed.opened.byte_count)
-        audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered}
+        audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered, *audit.first_wrong}
         self._auditor.conclude({device: self._keys[device].devices for device in audited})
         # Write first, so that a server that dies from here on finds the bans when it resumes.
         for finding in write_audit(self._directory, self._auditor, self._keys):

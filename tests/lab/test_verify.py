@@ -133,7 +133,7 @@ def test_tells_a_false_state_from_a_rounded_one(
 
     monkeypatch.setattr("comlad.session._simulated_devices.device_messages", messages)
     settings = "devices.byzantine=0", "audit.keep_replies=true", "audit.per_round=1e-9"
-    run(tmp_path, *settings, estimator={"kind": "byz-dm21"})
+    run(tmp_path, *settings, "audit.lookback=1e9", estimator={"kind": "byz-dm21"})
 
     if factor > 0:
         assert "15 updates from 3 rounds: all correct" in list(verify(tmp_path, 3))[-1]

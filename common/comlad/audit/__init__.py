@@ -19,6 +19,7 @@ from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
 from comlad.audit._comparison import could_give
 from comlad.audit._draw import Draw, expected_rounds
 from comlad.audit._kept_replies import KeptReplies
+from comlad.audit._lookback import Lookback
 from comlad.audit._reassignment import Reassignment
 from comlad.audit._rollback import Rollback
 from comlad.audit._settings import (
@@ -40,6 +41,7 @@ __all__ = [
     "CommittedStates",
     "Draw",
     "KeptReplies",
+    "Lookback",
     "RawReplies",
     "Reassignment",
     "Rollback",

@@ -67,6 +67,9 @@ class RoundAudit:
         self.plan, self.sent, self.scale = plan, sent, scale
         self.verdicts: dict[int, tuple[Case, Verdict]] = {}  # by device id
         self.unanswered: list[int] = []
+        # By device id: a search for its first wrong earlier reply, and the round that it found.
+        self.lookbacks: dict[int, Callable[[], int | None]] = {}
+        self.first_wrong: dict[int, int] = {}
         self.state_bytes = 0
         self.record: AuditRecord | None = None
         self._verifier, self._pending = verifier, cases
@@ -74,7 +77,7 @@ class RoundAudit:
     @property
     def is_complete(self) -> bool:
         """True if nothing is left to compute."""
-        return not self._pending
+        return not (self._pending or self.lookbacks)
 
     def wanted(self) -> list[StateRequest]:
         """The states that the next call of `compute` needs."""
@@ -89,6 +92,9 @@ class RoundAudit:
                 The audit of a device that has no entry is dropped.
         """
         cases, self._pending = self._pending, []
+        for device in sorted(self.lookbacks):
+            if (round := self.lookbacks.pop(device)()) is not None:
+                self.first_wrong[device] = round
         for case in cases:
             device, digest = _request(case)
             opened = case
@@ -248,6 +254,10 @@ class Auditor(RoundHook):
             elif any(finding.device == device for finding in self.findings):
                 passed = [*self._passed.get(device, ()), round]
                 self._passed[device] = passed[-self.settings.forgive :]
+        for device, first in audit.first_wrong.items():
+            if device not in self._roster.banned:
+                reason = f"its reply in round {first} was wrong, or followed from a forged state"
+                self.add([Finding(device, round, "earlier", reason)])
         for device in audit.unanswered:
             self._strike(device, round, "unanswered", "it did not send its estimator state")
         for finding in self.findings[self._recorded :]:

@@ -56,6 +56,7 @@ class Rollback(RoundHook):
         saved: The hook's state in the snapshot from which the run resumes.
 
     Attributes:
+        history: One entry for each round that is part of the model.
         last: The result of the search in the last closed round; None if it had none.
     """
 
@@ -72,7 +73,7 @@ class Rollback(RoundHook):
     ) -> None:
         self._auditor, self._method, self._roster = auditor, auditor.method, roster
         values, arrays = saved or ({"searched": (), "unchecked": ()}, {})
-        self._history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
+        self.history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
         self._searched = set[int](values["searched"])
         # The devices with an accepted reply in a round that did not fit into the history.
         self._unchecked = set[int](values["unchecked"])
@@ -106,7 +107,7 @@ class Rollback(RoundHook):
                 break
             yield True
         if first is None and not self._unchecked.isdisjoint(devices):
-            first = max(len(self._history) - 1, 0)
+            first = max(len(self.history) - 1, 0)
         self._searched.update(devices)
         self._found = RollbackRecord(self._before.round, devices, recomputed, is_wrong), first
 
@@ -117,12 +118,12 @@ class Rollback(RoundHook):
         before = self._before
         del self._before  # it holds the old optimizer state
         if self.last is None or position is None:
-            is_complete = len(self._history) == before.round - before.discarded
-            if not (is_complete and self._history.append(self._entry(before))):
+            is_complete = len(self.history) == before.round - before.discarded
+            if not (is_complete and self.history.append(self._entry(before))):
                 self._unchecked |= self._auditor.replies.cohort.accepted
             return state
-        entry = self._history[position] if len(self._history) else {"model": initial_model()}
-        self._history.truncate(position)
+        entry = self.history[position] if len(self.history) else {"model": initial_model()}
+        self.history.truncate(position)
         self._unchecked, self._roster.busy = set(), {}
         discarded, model = state.round - position, entry["model"]
         self._auditor.rounds = max(self._auditor.rounds, self._planned + discarded)
@@ -139,7 +140,7 @@ class Rollback(RoundHook):
 
     def state(self) -> HookState:
         values = {"searched": sorted(self._searched), "unchecked": sorted(self._unchecked)}
-        return HookState(values, {"history": self._history.data})
+        return HookState(values, {"history": self.history.data})
 
     def _entry(self, before: ServerState) -> Arrays:
         """The state before the closing round, its plan, and the digests of its accepted replies."""
@@ -150,13 +151,14 @@ class Rollback(RoundHook):
             own = cohort.plans.get(cohort.round_of(device), plan)
             last = own.last_accepted[device].next_round if own.last_accepted else 0
             rows.append((device, own.round, last, cohort.steps.get(device, 0)))
-            digests += _digest(sent[device].values, sent[device].indices)
+            digests += reply_digest(sent[device].values, sent[device].indices)
         arrays = {
             "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
             "model": before.model,
             "sent": None if plan.model is before.model else plan.model,
             "permutation": plan.permutation,
             "replies": np.array(rows, np.uint32).reshape(-1, 4),
+            "recovered": np.array(sorted(filter(replies.has_state, cohort.recovered)), np.uint32),
             "digests": np.frombuffer(digests, np.uint8).reshape(-1, sha256().digest_size),
             **{_STEP + name: array for name, array in before.step_state.items()},
         }
@@ -167,23 +169,23 @@ class Rollback(RoundHook):
         method, positions = self._method, dict[int, int]()  # by round
         # By device id and `LastAccepted.next_round`. A skipped round leads to a state never used.
         states: dict[int, dict[int, DeviceStates]] = {device: {} for device in devices}
-        for position in range(len(self._history)):
-            entry = self._history[position]
+        for position in range(len(self.history)):
+            entry = self.history[position]
             positions[int(entry["round"][0])] = position
             rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
             for (device, round, last, steps), digest in rows:
                 if device not in states:
                     continue
-                planned = entry if positions[round] == position else self._history[positions[round]]
-                assignment = self._assignment(planned, device, last, steps)
+                planned = entry if positions[round] == position else self.history[positions[round]]
+                assignment = self.assignment(planned, device, last, steps)
                 group = DeviceGroup(method, (device,), (device_key(method.seed, device),))
                 before = states[device].get(last, {})
                 (own,), after = device_messages(group, assignment, before)
                 states[device] = {last: before, round + 1: after}
                 assert own is not None  # an honest device always replies
-                yield position, _digest(own.value_bytes, own.index_bytes) != digest.tobytes()
+                yield position, reply_digest(own.value_bytes, own.index_bytes) != digest.tobytes()
 
-    def _assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
+    def assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
         """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
         method, model = self._method, entry.get("sent", entry["model"])
         round, full_round, max_staleness = entry["round"].tolist()
@@ -197,6 +199,6 @@ class Rollback(RoundHook):
         )
 
 
-def _digest(values: Buffer, indices: bytes) -> bytes:
+def reply_digest(values: Buffer, indices: bytes) -> bytes:
     """Unlike `SentReply.digest`, this omits the commitments, and fixes where the values end."""
     return sha256(sha256(values).digest() + indices).digest()

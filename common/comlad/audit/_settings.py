@@ -40,6 +40,9 @@ class Audit:
             repeat the rounds since then.
         history_mb: The memory, in MB, for the models of the first rounds. A rollback repeats all
             rounds that did not fit; with 0 it returns to the initial model.
+        lookback: If devices have private state, a reply that is this many times as far from the
+            aggregate as the median reply makes the server recompute all earlier replies of its
+            device; 0 does so for every reply. This requires `rollback` and `strikes` = 1.
         reassign: With one subset per device, give the subsets of silent and banned devices to the
             others. Every device then receives all data.
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
@@ -56,6 +59,7 @@ class Audit:
     closing: int = 10
     rollback: bool = True
     history_mb: int | float = 256
+    lookback: float = 2.0
     reassign: bool = True
     revoke: bool = True
     keep_replies: bool = False
@@ -68,6 +72,9 @@ class Audit:
         require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
         require(self.strikes >= 1, "strikes", self.strikes, "must be at least 1")
         require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
+        require(
+            0 <= self.lookback < inf, "lookback", self.lookback, "must be finite and at least 0"
+        )
         require(self.forgive >= 1, "forgive", self.forgive, "must be at least 1")
         require(self.closing >= 0, "closing", self.closing, "must be at least 0")
         size = self.history_mb

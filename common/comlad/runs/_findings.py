@@ -14,15 +14,16 @@ class Finding(NamedTuple):
     Args:
         device: The audited device.
         round: The round of the audited reply.
-        kind: "wrong" if the reply differs from the recomputed one, "unanswered" if the device did
-            not send its estimator state, "key" if it shares its key with an excluded device.
+        kind: "wrong" if the reply differs from the recomputed one, "earlier" if a lookback found a
+            wrong reply, "unanswered" if the device did not send its estimator state, "key" if it
+            shares its key with an excluded device.
         reason: A human-readable explanation.
         out: True if the device is excluded from the run as a result.
     """
 
     device: int
     round: int
-    kind: Literal["wrong", "unanswered", "key"]
+    kind: Literal["wrong", "earlier", "unanswered", "key"]
     reason: str
     out: bool = True
 
@@ -31,7 +32,7 @@ class Finding(NamedTuple):
         """The consequence, round and reason: "caught in round 7: its reply …"."""
         if not self.out:
             return f"warned in round {self.round}: {self.reason}"
-        verb = "caught" if self.kind == "wrong" else "excluded"
+        verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property

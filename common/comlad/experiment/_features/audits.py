@@ -16,6 +16,7 @@ from comlad.audit import (
     COMMITMENT_BYTES,
     Audit,
     Auditor,
+    Lookback,
     Reassignment,
     Rollback,
     arithmetic_risk,
@@ -118,7 +119,9 @@ class Audits(Feature):
         auditor = Auditor(self.settings, method, roster, **given, saved=saved.get(Auditor.name))
         yield auditor
         if self.settings.rollback:
-            yield Rollback(auditor, roster, **given, saved=saved.get(Rollback.name))
+            yield (rollback := Rollback(auditor, roster, **given, saved=saved.get(Rollback.name)))
+            if auditor.has_commitments and self.settings.strikes == 1:
+                yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
     def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
         everyone = np.arange(totals.devices)
