@@ -1,4 +1,4 @@
-"""Measure comlad's speed on an otherwise idle machine, and optionally update docs/speed.md."""
+"""Measure comlad's speed on an otherwise idle machine, and optionally update docs/results/speed.md."""
 
 import argparse
 from concurrent.futures import ProcessPoolExecutor
@@ -21,7 +21,7 @@ _TOPICS = {
     "privacy": privacy.measure,
 }
 _SLOW = ("memory", "networks", "fine-tuning")
-_PAGE = Path(__file__).parents[1] / "docs" / "speed.md"
+_PAGE = Path(__file__).parents[1] / "docs/results/speed.md"
 
 
 def _main() -> None:

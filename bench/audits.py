@@ -70,7 +70,7 @@ def rounds_to_exclude_all(
 
 
 def rounds_table() -> Iterator[str]:
-    """The lines of the table in docs/audits.md."""
+    """The lines of the table in docs/guides/audits.md."""
     yield "| Byzantine | attack in | formula | uniform draws | far attack | near attack |"
     yield "|---|---|---|---|---|---|"
     for n, byzantine, trials in ((10, 3, 400), (100, 20, 40)):

@@ -1,4 +1,4 @@
-"""Format measurements as sections of docs/speed.md."""
+"""Format measurements as sections of docs/results/speed.md."""
 
 import os
 import platform
@@ -16,7 +16,7 @@ Cell = str | int | float
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A heading and a table. The paragraph that describes the setup is in docs/speed.md."""
+    """A heading and a table. The paragraph that describes the setup is in docs/results/speed.md."""
 
     title: str
     columns: Sequence[str]

@@ -239,7 +239,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--trials", type=int, default=500)
     parser.add_argument("--framing", type=int, default=200)
-    parser.add_argument("--unlike", action="store_true", help="the table of docs/arithmetic.md")
+    parser.add_argument(
+        "--unlike", action="store_true", help="the table of docs/concepts/reproducibility.md"
+    )
     options = parser.parse_args()
     with threadpool_limits(1):
         if options.unlike:

@@ -112,7 +112,7 @@ def list_components(family: str | None, *, as_json: bool, markdown: bool) -> Non
 
 
 def algorithms_page() -> str:
-    """The text of docs/algorithms.md, which covers the built-in components."""
+    """The text of docs/reference/algorithms.md, which covers the built-in components."""
     sections = [_HEAD]
     for family, registry in REGISTRIES.items():
         sections.append(f"## {family.capitalize()}\n\n{_FAMILY_TEXTS[family]}\n")

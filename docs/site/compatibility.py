@@ -1,6 +1,6 @@
-"""Generate docs/compatibility.md from the compatibility table.
+"""Generate docs/reference/compatibility.md from the compatibility table.
 
-python docs/site/compatibility.py > docs/compatibility.md
+python docs/site/compatibility.py > docs/reference/compatibility.md
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Write the result files of a run; see docs/results.md."""
+"""Write the result files of a run; see docs/reference/result-files.md."""
 
 import json
 import logging

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from bench.page import Cell, Section, describe_machine, described, with_section
 
-PAGE = (Path(__file__).parents[2] / "docs" / "speed.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/results/speed.md").read_text("utf-8")
 
 
 def test_a_section_has_a_table_with_rounded_numbers() -> None:

@@ -1,4 +1,4 @@
-"""A device in JavaScript, written from docs/protocol.md, in a run with Python devices."""
+"""A device in JavaScript, written from docs/reference/protocol.md, in a run with Python devices."""
 
 import shutil
 import subprocess

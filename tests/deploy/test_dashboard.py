@@ -1,4 +1,4 @@
-"""The Grafana dashboard and the queries of docs/operations.md use only metrics that exist."""
+"""The Grafana dashboard and the queries of docs/guides/monitoring.md use only metrics that exist."""
 
 import json
 import re
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))
 DRAWN = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
-PAGE = (ROOT / "docs" / "operations.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
 TABLE = PAGE.partition("| query | result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
 # The labels that Prometheus adds to each sample.

@@ -27,7 +27,7 @@ from comlad.session import simulate
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "kubernetes.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/kubernetes.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)
 ATTACKERS = sorted(byzantine_devices(EXPERIMENT.devices, EXPERIMENT.seed))
 IDS = {"comlad-devices": sorted({*range(10)} - {*ATTACKERS}), "comlad-byzantine": ATTACKERS}

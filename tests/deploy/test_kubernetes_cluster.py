@@ -1,4 +1,4 @@
-"""docs/kubernetes.md in the cluster that kubectl uses: `make cluster-test`. Takes some minutes.
+"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make cluster-test`. Takes some minutes.
 
 KUBERNETES_LOAD is the command that copies an image from Docker into that cluster. Without it no
 cluster is touched.
@@ -22,12 +22,12 @@ pytestmark = [
     pytest.mark.timeout(1500),
     pytest.mark.skipif(
         not os.environ.get("KUBERNETES_LOAD"),
-        reason="NOT TESTED: Kubernetes. Needs a cluster and KUBERNETES_LOAD: docs/kubernetes.md",
+        reason="NOT TESTED: Kubernetes. Needs a cluster and KUBERNETES_LOAD: docs/guides/kubernetes.md",
     ),
 ]
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/kubernetes.md").read_text("utf-8")
 BUILD, RUN, RESULTS, CORRECT, ANOTHER, OWN_DATA = code_blocks(PAGE, "sh")
 ESTIMATOR = """\
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The commands of docs/audits.md do what it says."""
+"""The commands of docs/guides/audits.md do what it says."""
 
 import shlex
 import tomllib
@@ -11,7 +11,7 @@ from comlad.audit import Audit
 from comlad.config import write_fields
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "audits.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/audits.md").read_text("utf-8")
 
 
 @pytest.mark.long

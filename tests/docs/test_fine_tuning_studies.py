@@ -1,4 +1,4 @@
-"""The studies of docs/fine-tuning.md: their files are valid, and the page has their results."""
+"""The studies of docs/guides/fine-tuning.md: their files are valid, and the page has their results."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from comlad.experiment import read_experiment
 from comlad_lab.study import Changes
 
-STUDIES = Path(__file__).parents[2] / "docs" / "fine-tuning"
+STUDIES = Path(__file__).parents[2] / "docs/results/fine-tuning"
 SHOWN = ["text", "images", "text-ten", "text-long", "scratch"]
 
 

@@ -34,7 +34,9 @@ def test_are_collected_with_all_files_to_which_they_link(tmp_path: Path) -> None
     assert "](files/deploy/systemd.md)" in hosts
     assert "[Service]" in (collected / "files/deploy/systemd/comlad-server.service.md").read_text()
     assert "--replay" in (collected / "commands.md").read_text("utf-8")
-    assert (collected / "demo.png").read_bytes() == (pages.ROOT / "docs/demo.png").read_bytes()
+    assert (collected / "demo.png").read_bytes() == (
+        pages.ROOT / "docs/results/demo.png"
+    ).read_bytes()
 
 
 def test_a_link_to_a_missing_file_is_refused() -> None:
@@ -47,7 +49,7 @@ def test_a_link_to_a_missing_file_is_refused() -> None:
 
 
 def test_code_blocks_and_other_sites_keep_their_links() -> None:
-    source = PurePosixPath("docs/speed.md")
+    source = PurePosixPath("docs/results/speed.md")
     text = "```sh\n[a](b)\n```\n[x](https://example.org/a) [y](#here) [z](speed.md#there)\n"
 
     assert pages.with_site_links(text, source) == (text, {source})

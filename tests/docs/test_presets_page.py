@@ -1,4 +1,4 @@
-"""docs/presets.md: its experiments run, and its defaults are those of the code."""
+"""docs/guides/presets.md: its experiments run, and its defaults are those of the code."""
 
 import re
 import tomllib
@@ -13,7 +13,7 @@ from comlad.method import Local
 from comlad.session import simulate
 from comlad_lab.study import Changes
 
-PAGE = (Path(__file__).parents[2] / "docs" / "presets.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/presets.md").read_text("utf-8")
 FIRST, PRESET, LOCAL, BUDGET, AUDIT = map(
     tomllib.loads, re.findall(r"```toml\n(.*?)```", PAGE, re.S)
 )
@@ -43,7 +43,9 @@ def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
 
 
 def test_shows_a_valid_time_budget_and_study() -> None:
-    study = Changes([]).read(Path(__file__).parents[2] / "docs/fine-tuning/time-budget.toml")
+    study = Changes([]).read(
+        Path(__file__).parents[2] / "docs/results/fine-tuning/time-budget.toml"
+    )
 
     assert all(read_experiment(variant.tables) for variant in study.variants())
     assert written(local=FIRST["local"] | BUDGET["local"])["local"]["budget_s"] == 60

@@ -7,7 +7,7 @@ import pytest
 from bench.real_tables import MAX_GAP, RIDGE, SOFTMAX, TABLES, compare, page
 from sklearn.datasets import load_diabetes, load_wine
 
-DOCS = Path(__file__).parents[2] / "docs" / "tables"
+DOCS = Path(__file__).parents[2] / "docs/results/tables"
 
 
 def test_page_has_the_recorded_runs_of_all_tables() -> None:

@@ -1,4 +1,4 @@
-"""The commands of docs/simulated-time.md do what it says."""
+"""The commands of docs/guides/simulated-time.md do what it says."""
 
 import shlex
 from pathlib import Path
@@ -9,7 +9,7 @@ from document_text import code_blocks, files_in
 
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "simulated-time.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/simulated-time.md").read_text("utf-8")
 
 
 def test_the_asynchronous_run_takes_a_tenth_of_the_simulated_time(

@@ -1,4 +1,4 @@
-"""The commands of docs/weights.md do what it says."""
+"""The commands of docs/guides/weights.md do what it says."""
 
 import re
 import shlex
@@ -11,7 +11,7 @@ from document_text import code_blocks, files_in
 from comlad.aggregation import Aggregation
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "weights.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/weights.md").read_text("utf-8")
 
 
 def test_the_run_withstands_the_second_site_and_names_the_first(

@@ -1,4 +1,4 @@
-"""Runs in which one device rounds differently: the table of docs/arithmetic.md."""
+"""Runs in which one device rounds differently: the table of docs/concepts/reproducibility.md."""
 
 import json
 import logging

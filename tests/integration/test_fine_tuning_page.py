@@ -1,4 +1,4 @@
-"""The commands of docs/fine-tuning.md, with fewer rounds and processes. Needs the model hub."""
+"""The commands of docs/guides/fine-tuning.md, with fewer rounds and processes. Needs the model hub."""
 
 import math
 import os
@@ -13,7 +13,7 @@ from document_text import code_blocks, files_in
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.torch]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "fine-tuning.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/fine-tuning.md").read_text("utf-8")
 
 
 def run_blocks(word: str, options: str, directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""The commands of docs/multi-host.md, each host a directory of this machine."""
+"""The commands of docs/guides/multi-host.md, each host a directory of this machine."""
 
 import re
 import shutil
@@ -12,7 +12,7 @@ from page_hosts import complete, follow, make_hosts
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs" / "multi-host.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/multi-host.md").read_text("utf-8")
 # The steps from bare hosts to a result; other commands are bash blocks.
 STEPS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 HOSTS = ["server", "host-a", "host-b"]

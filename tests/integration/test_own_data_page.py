@@ -1,4 +1,4 @@
-"""The commands and the claims of docs/own-data.md."""
+"""The commands and the claims of docs/guides/federated-data.md."""
 
 import re
 from contextlib import ExitStack
@@ -16,7 +16,7 @@ from comlad_lab.split import split_data
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs" / "own-data.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/federated-data.md").read_text("utf-8")
 STEPS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 HOSPITALS = [f"hospital-{device}" for device in range(5)]
 

@@ -1,4 +1,4 @@
-"""The script and the experiment of docs/own-loop.md, compared with FedAvg by hand."""
+"""The script and the experiment of docs/guides/own-loop.md, compared with FedAvg by hand."""
 
 import re
 import shlex

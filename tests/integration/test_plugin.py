@@ -91,7 +91,7 @@ def test_list_shows_the_package_of_a_component(environment: dict[str, str]) -> N
 
 def test_both_engines_run_components_from_a_file(tmp_path: Path) -> None:
     shutil.copytree(PLUGIN / "files", tmp_path / "code")
-    page = (PLUGIN.parents[1] / "docs" / "plugins.md").read_text("utf-8")
+    page = (PLUGIN.parents[1] / "docs/guides/plugins.md").read_text("utf-8")
     (tmp_path / "code" / "int8.py").write_text(files_in(page)["int8.py"])
     file = write_experiment_file(tmp_path, FROM_A_FILE)
 

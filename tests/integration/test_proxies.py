@@ -1,4 +1,4 @@
-"""Runs through a real nginx, HAProxy and Tinyproxy, configured as in docs/connecting.md."""
+"""Runs through a real nginx, HAProxy and Tinyproxy, configured as in docs/guides/troubleshooting.md."""
 
 import asyncio
 import re
@@ -33,7 +33,7 @@ from comlad_device.connection import ServerRefusedError
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "connecting.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/troubleshooting.md").read_text("utf-8")
 BLOCKS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 # 2.6 MB of replies.
 LARGE = SMALL | {"rounds": 40, "problem": {"kind": "quadratic", "dimension": 2000}}

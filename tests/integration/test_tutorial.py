@@ -23,8 +23,12 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
 TUTORIAL = ["first-run", "attack-and-rule", "study", "network", "hosts"]
-PATHS = ["README.md", *(f"docs/tutorial/{name}.md" for name in TUTORIAL)]
-PATHS += ["docs/bandwidth.md", "docs/links.md", "docs/studies.md"]
+PATHS = ["README.md", *(f"docs/tutorials/{name}.md" for name in TUTORIAL)]
+PATHS += [
+    "docs/guides/measure-bandwidth.md",
+    "docs/guides/emulate-links.md",
+    "docs/guides/studies.md",
+]
 PAGES = {path: (ROOT / path).read_text("utf-8") for path in PATHS}
 COMMANDS = [
     words
@@ -105,14 +109,16 @@ def test_experiments_run_in_one_process(directory: Path) -> None:
 def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
     study = read_study(directory / "compare.toml")
 
-    rows = re.findall(r"^\| (\S[^|]*) \| \**0\.", PAGES["docs/tutorial/study.md"], re.MULTILINE)
+    rows = re.findall(
+        r"^\| (\S[^|]*) \| \**0\.", PAGES["docs/tutorials/compare-defenses.md"], re.MULTILINE
+    )
     assert [*study.axes["rule"]] == rows
-    assert " | ".join(study.axes["attack"]) in PAGES["docs/tutorial/study.md"]
+    assert " | ".join(study.axes["attack"]) in PAGES["docs/tutorials/compare-defenses.md"]
 
 
 def test_readme_and_tutorial_have_the_same_experiment(tmp_path: Path) -> None:
     experiments = []
-    for path in ("README.md", "docs/tutorial/first-run.md"):
+    for path in ("README.md", "docs/tutorials/quickstart.md"):
         (tmp_path / "digits.toml").write_text(files_in(PAGES[path])["digits.toml"])
         experiments.append(read_experiment_file(tmp_path / "digits.toml"))
 

@@ -352,7 +352,7 @@ def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> N
 
 @pytest.mark.long
 def test_page_runs_as_a_script_without_a_main_guard() -> None:
-    blocks = code_blocks((ROOT / "docs/python.md").read_text("utf-8"), "python")
+    blocks = code_blocks((ROOT / "docs/guides/python-api.md").read_text("utf-8"), "python")
     script = "\n".join([*blocks, "assert search.best_value > 0.1"])
     Path("script.py").write_text(script.replace('"rounds": 100', '"rounds": 10'))
 
@@ -366,7 +366,7 @@ def test_notebook_shows_progress_figures_and_tables() -> None:
     import nbformat
     from nbclient import NotebookClient
 
-    notebook = nbformat.read(ROOT / "docs/notebook.ipynb", 4)
+    notebook = nbformat.read(ROOT / "docs/guides/notebook.ipynb", 4)
     notebook.cells[1].source = notebook.cells[1].source.replace('"rounds": 200', '"rounds": 20')
     notebook.cells[6].source = notebook.cells[6].source.replace('"seeds": 5', '"seeds": 1')
     both = f"a, b = (comlad.run({MOMENTUM}, engine=e) for e in ('processes', 'inprocess'))\n"

@@ -30,8 +30,8 @@ def test_page_has_a_section_for_every_part() -> None:
 
 
 def test_page_is_the_one_in_docs() -> None:
-    """After changing a docstring, run: comlad list --markdown > docs/algorithms.md."""
-    assert (ROOT / "docs" / "algorithms.md").read_text("utf-8") == algorithms_page()
+    """After changing a docstring, run: comlad list --markdown > docs/reference/algorithms.md."""
+    assert (ROOT / "docs/reference/algorithms.md").read_text("utf-8") == algorithms_page()
 
 
 @pytest.mark.parametrize("family", [None, "profiles"])

@@ -168,7 +168,7 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # json.load(open(…))
 def test_all_ways_of_the_page_predict_the_same() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "own-table.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/guides/tabular-data.md").read_text("utf-8")
     Path("wine.toml").write_text(files_in(page)["wine.toml"])
     names: dict[str, Any] = {}
 

@@ -1,4 +1,4 @@
-"""docs/operations.md names the metrics, events and options that exist."""
+"""docs/guides/monitoring.md names the metrics, events and options that exist."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ from run_events import metric_labels
 
 from comlad_server.operations._log import _LINES
 
-PAGE = (Path(__file__).parents[2] / "docs" / "operations.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 
 
 def test_has_all_metrics() -> None:

@@ -1,7 +1,7 @@
 """The compatibility table: the features that cannot be combined, with the reason and the fix.
 
 The table is checked when an experiment is read, and again by every device that joins a private run.
-docs/compatibility.md is generated from it. Combinations that work but train poorly are not listed
+docs/reference/compatibility.md is generated from it. Combinations that work but train poorly are not listed
 here; they get a warning.
 """
 
@@ -261,7 +261,7 @@ CONFLICTS = (
         _PRIVACY,
         _SCRIPTS,
         "comlad cannot bound the influence of a record on a script's update",
-        "remove [privacy] and use Opacus in the script (see docs/own-loop.md)",
+        "remove [privacy] and use Opacus in the script (see docs/guides/own-loop.md)",
     ),
     Conflict(_LOCAL, _SCRIPTS, _OWN_LOOP, "remove [local]"),
     Conflict(_MINIBATCHES, _SCRIPTS, _OWN_LOOP, "remove sampling.batch_size"),

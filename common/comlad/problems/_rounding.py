@@ -7,7 +7,7 @@ import numpy as np
 from comlad.problems._protocol import FiniteSumObjective, Objective
 
 # Deliberately generous: a loose bound costs little accuracy, but a tight one accuses honest
-# devices. docs/arithmetic.md has measurements of both.
+# devices. docs/concepts/reproducibility.md has measurements of both.
 _MARGIN = 64
 
 

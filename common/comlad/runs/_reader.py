@@ -1,4 +1,4 @@
-"""Read the directory of a finished or running experiment; see docs/results.md."""
+"""Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
 
 import json
 from collections.abc import Iterator

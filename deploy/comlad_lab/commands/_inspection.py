@@ -92,7 +92,7 @@ LIST = Command(
     [
         option("family", "FAMILY", "list only this family, such as aggregators", nargs="?"),
         JSON,
-        flag("--markdown", "print the reference page docs/algorithms.md"),
+        flag("--markdown", "print the reference page docs/reference/algorithms.md"),
     ],
 )
 

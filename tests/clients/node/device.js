@@ -1,5 +1,5 @@
 'use strict';
-// An honest device, written from docs/protocol.md and the .proto files alone.
+// An honest device, written from docs/reference/protocol.md and the .proto files alone.
 //
 //     node device.js HOST:PORT IDS PROTO_DIRECTORY
 //

@@ -126,7 +126,7 @@ def test_arithmetic_with_the_honest_mean_gives_plain_values() -> None:
 
 
 def test_omniscient_attack_of_the_page_works_in_a_run_and_a_loop(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs/plugins.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/guides/plugins.md").read_text("utf-8")
     (tmp_path / "edge.py").write_text(files_in(page)["edge.py"])
     kind = f"{tmp_path}/edge.py:Edge"
 

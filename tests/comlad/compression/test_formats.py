@@ -1,4 +1,4 @@
-"""Valid and invalid encodings of values, as defined in docs/protocol.md."""
+"""Valid and invalid encodings of values, as defined in docs/reference/protocol.md."""
 
 import struct
 from math import inf, nan

@@ -1,4 +1,4 @@
-"""Masks drawn from a key, as docs/protocol.md defines them."""
+"""Masks drawn from a key, as docs/reference/protocol.md defines them."""
 
 from collections.abc import Iterator
 from itertools import count

@@ -15,7 +15,7 @@ from comlad.errors import MessageError
 
 
 def code_by_hand(indices: list[int], dimension: int) -> bytes:
-    """The Rice code as defined in docs/protocol.md."""
+    """The Rice code as defined in docs/reference/protocol.md."""
     width = rice_parameter(dimension, len(indices))
     gaps = [index - before - 1 for before, index in pairwise([-1, *indices])]
     bits = [gap >> place & 1 for gap in gaps for place in range(width)]

@@ -1,4 +1,4 @@
-"""The section on data in docs/experiment.md."""
+"""The section on data in docs/reference/experiment.md."""
 
 import re
 import tomllib
@@ -11,7 +11,7 @@ from comlad.datasets._sources import NAMED
 from comlad.datasets._splits import SplitKind
 from comlad.experiment import prepare, read_experiment
 
-PAGE = (Path(__file__).parents[3] / "docs" / "experiment.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/experiment.md").read_text("utf-8")
 SECTION = PAGE.partition("## Data\n")[2].partition("\n## ")[0]
 
 

@@ -1,4 +1,4 @@
-"""The strategy with Flower's own messages, and the app of docs/flower.md in a simulation."""
+"""The strategy with Flower's own messages, and the app of docs/guides/flower.md in a simulation."""
 
 import math
 import os
@@ -34,7 +34,7 @@ from flwr.supercore.task_identity import TaskIdentity  # noqa: E402
 
 from comlad.flower import RobustStrategy  # noqa: E402
 
-PAGE = (Path(__file__).parents[3] / "docs" / "flower.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/flower.md").read_text("utf-8")
 MODEL = np.array([10.0, 20.0])
 Content = Callable[[int], Any]
 

@@ -1,4 +1,4 @@
-"""The aggregator with NVFlare's own objects, and the job of docs/nvflare.md in its simulator."""
+"""The aggregator with NVFlare's own objects, and the job of docs/guides/nvflare.md in its simulator."""
 
 import inspect
 import json
@@ -27,7 +27,7 @@ from nvflare.app_common.utils.fl_model_utils import FLModelUtils  # noqa: E402
 
 from comlad.nvflare import RobustAggregator  # noqa: E402
 
-PAGE = (Path(__file__).parents[3] / "docs" / "nvflare.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/nvflare.md").read_text("utf-8")
 MODEL: dict[str, Any] = {
     "w": np.array([100], np.float32),
     "running_var": np.ones(1, np.float16),

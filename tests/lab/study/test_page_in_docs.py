@@ -1,4 +1,4 @@
-"""The examples of docs/studies.md."""
+"""The examples of docs/guides/studies.md."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,7 @@ from comlad_lab.study import read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 
-PAGE = (Path(__file__).parents[3] / "docs" / "studies.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/studies.md").read_text("utf-8")
 
 
 def block(language: str) -> str:

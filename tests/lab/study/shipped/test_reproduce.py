@@ -79,7 +79,7 @@ def test_prints_nothing_but_json(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_the_published_index_agrees_with_its_reports() -> None:
-    docs = Path(__file__).parents[4] / "docs" / "reproduction"
+    docs = Path(__file__).parents[4] / "docs/results/reproduction"
 
     assert (docs / "reproduction.md").read_text("utf-8") == index_page(docs)
 
