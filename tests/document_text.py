@@ -1,8 +1,17 @@
 """Find code blocks and files in the pages of the documentation."""
 
 import re
+from pathlib import Path
 
-__all__ = ["code_blocks", "files_in"]
+__all__ = ["code_blocks", "files_in", "read_page"]
+
+_ROOT = Path(__file__).parents[1]
+
+
+def read_page(path: str | Path) -> str:
+    """The text of a page, with the files that it includes; `path` starts at the repository."""
+    text = (_ROOT / path).read_text("utf-8")
+    return re.sub(r'(?m)^--8<-- "(.+)"\n', lambda x: (_ROOT / x[1]).read_text("utf-8"), text)
 
 
 def code_blocks(page: str, language: str) -> list[str]:

@@ -36,6 +36,9 @@ SHOWN = (".env", ".json", ".proto", ".py", ".service", ".sh", ".toml", ".yaml", 
 # A code block, which is left alone, or the target of a link or picture.
 _LINK = re.compile(r"^ *(`{3,}).*?^ *\1$|(?<=\]\()(?!\w+:|#)([^)#\s]+)", re.MULTILINE | re.DOTALL)
 
+# A line that stands for the contents of a file of the repository.
+_INCLUDE = re.compile(r'^--8<-- "(.+)"\n', re.MULTILINE)
+
 
 def main(directory: Path) -> None:
     """Write the pages and Zensical's configuration to a directory, which is emptied first."""
@@ -74,7 +77,7 @@ def page_of(source: PurePosixPath) -> str:
     """The Markdown page for a file or directory."""
     path = ROOT / source
     if source.suffix == ".md":
-        return path.read_text("utf-8")
+        return _INCLUDE.sub(lambda x: (ROOT / x[1]).read_text("utf-8"), path.read_text("utf-8"))
     head = f"---\nsearch:\n  exclude: true\n---\n# {source}\n\n"
     if path.is_file():
         return f"{head}````{source.suffix[1:]}\n{path.read_text('utf-8').rstrip()}\n````\n"
