@@ -22,7 +22,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
   constraints coverage dist hooks proto-baseline reference
 
 help:
-	@echo "make demo    compare four defences against three Byzantine devices"
+	@echo "make demo    compare five defenses against three Byzantine devices"
 	@echo "make cluster-demo  run Com-LAD in containers: a server, ten devices and a report (needs Docker)"
 	@echo "make cluster-demo DATA=own  run five hospitals with local data in containers (needs Docker)"
 	@echo "make test    run all tests except the next six groups"

@@ -13,9 +13,9 @@ _JOBS = "number of parallel runs (default: one per core)"
 DEMO = Command(
     "demo",
     "comlad_lab.study.shipped.demo:demo",
-    "compare four aggregation methods under attack",
+    "compare five defenses under attack",
     "Train on handwritten digits with a server and ten device processes, three of which attack. "
-    "Runs four aggregation methods and writes tables and figures that compare them.",
+    "Runs five defenses and writes tables and figures that compare them.",
     [
         option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
         option("--rounds", "T", "rounds per method", type=int, default=300),
