@@ -31,7 +31,7 @@ _ROWS = ("CPU s per round", "CPU s for the whole run", "MB of results")
 def measure(quick: bool) -> Section | str:
     """Run comlad and the baseline once each."""
     if find_spec("transformers") is None:
-        return "requires comlad[models]"
+        return "requires the models extra"
     with TemporaryDirectory() as directory:
         own, (sparse, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _SPARSE))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:

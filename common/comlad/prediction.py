@@ -232,7 +232,7 @@ def load_model(directory: str | Path) -> Model:
 
 
 def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
-    """The contents of model.json (docs/guides/tabular-data.md); None if the model predicts no labels."""
+    """The contents of model.json; None if the model predicts no labels."""
     problem, encoding = prepared.experiment.problem, prepared.data.encoding
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None

@@ -9,7 +9,7 @@ from comlad.errors import ConfigError, ErrorCode
 
 # The end of an error message.
 NEEDS_PYTORCH = (
-    "requires PyTorch; run pip install 'comlad[torch]'. On a machine without a GPU, first run "
+    "requires PyTorch; run pip install torch, or for the smaller CPU build "
     "pip install torch --index-url https://download.pytorch.org/whl/cpu"
 )
 

@@ -103,7 +103,7 @@ def _read_packaged(name: str) -> Samples:
     try:
         datasets = import_module("sklearn.datasets")
     except ImportError as error:
-        problem = "this dataset requires scikit-learn; run pip install 'comlad[lab]'"
+        problem = "this dataset requires scikit-learn; run pip install scikit-learn"
         raise data_error(name, problem, "not-installed") from error
     loaded = _load(getattr(datasets, f"load_{name.replace('-', '_')}"))
     if name == "digits":

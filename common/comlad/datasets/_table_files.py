@@ -157,7 +157,7 @@ class _Reader:
         try:
             from pyarrow import ArrowException, parquet, types
         except ImportError as error:
-            problem = "Parquet files require pyarrow; run pip install 'comlad[parquet]'"
+            problem = "Parquet files require pyarrow; run pip install pyarrow"
             raise data_error(self.source, problem, "not-installed") from error
         numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
         try:

@@ -22,6 +22,6 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] != "flwr":
             raise
-        message = f"{error}: comlad.flower requires Flower; run pip install 'comlad[flower]'"
+        message = f"{error}: comlad.flower requires Flower; run pip install flwr"
         raise ModuleNotFoundError(message, name=error.name) from error
     return RobustStrategy

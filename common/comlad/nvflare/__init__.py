@@ -10,7 +10,7 @@ try:
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "nvflare":
         raise
-    message = f"{error}: comlad.nvflare requires NVFlare; run pip install 'comlad[nvflare]'"
+    message = f"{error}: comlad.nvflare requires NVFlare; run pip install nvflare"
     raise ModuleNotFoundError(message, name=error.name) from error
 
 __all__ = ["RobustAggregator"]

@@ -102,13 +102,13 @@ class LanguageModel(Pretrained):
         return True
 
     def objective(self, data: Data) -> Objective:
-        with importing_extra("models"):
+        with importing_extra():
             from comlad.problems._pytorch.tokens import TokenObjective
 
             return TokenObjective(data, self, self.length)
 
     def _tokenizer(self) -> Any:
-        with importing_extra("models"):
+        with importing_extra():
             from comlad.problems._pytorch.huggingface import load_tokenizer
 
             tokenizer = load_tokenizer(self)

@@ -87,14 +87,14 @@ def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -
 
 
 @contextmanager
-def importing_extra(extra: str) -> Iterator[None]:
-    """Turn a missing optional package into a ConfigError that names the extra to install."""
+def importing_extra() -> Iterator[None]:
+    """Turn a missing optional package into a ConfigError that names the packages to install."""
     try:
         yield
     except ModuleNotFoundError as error:
         if error.name not in EXTRA_MODULES:
             raise
-        hint = f"requires {error.name}; run pip install 'comlad[models]'"
+        hint = f"requires {error.name}; run pip install transformers peft"
         if error.name == "torch":
-            hint = NEEDS_PYTORCH.replace("[torch]", f"[{extra}]")
+            hint = NEEDS_PYTORCH
         raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error

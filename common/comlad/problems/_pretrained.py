@@ -126,7 +126,7 @@ class Pretrained(NeuralNetwork):
 
     def files(self) -> dict[str, Path]:
         """The local directories of `model` and `tokenizer`, verified against `sha256`."""
-        with importing_extra("models"):
+        with importing_extra():
             files = {key: local_directory(key, x, self.revision) for key, x in self._names.items()}
         if self.sha256 not in (None, files_digest(files)):
             problem = f"does not match the files in {' and '.join(map(str, files.values()))}"

@@ -48,14 +48,14 @@ class Torch(NeuralNetwork):
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         if self.standardize is None and len(shape) == 1 and is_reference(self.model):
-            with importing_extra("torch"):
+            with importing_extra():
                 from comlad.problems._pytorch.network import has_layer
 
                 return not has_layer(self.model, "Embedding")
         return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:
-        with importing_extra("torch"):
+        with importing_extra():
             from comlad.problems._pytorch.labels import LabelObjective
 
             return LabelObjective(data, self, self.loss)

@@ -47,7 +47,7 @@ class Vision(Pretrained):
         return samples
 
     def objective(self, data: Data) -> Objective:
-        with importing_extra("models"):
+        with importing_extra():
             from comlad.problems._pytorch.images import ImageObjective
 
             return ImageObjective(data, self, self.image_size)

@@ -66,7 +66,7 @@ def require_packages(*modules: str) -> None:
     """Raise ConfigError unless these modules of the `lab` extra are installed."""
     packages = {"sklearn": "scikit-learn"}
     if missing := [packages.get(name, name) for name in modules if find_spec(name) is None]:
-        message = f"missing packages: {', '.join(missing)}; run pip install 'comlad[lab]'"
+        message = f"missing packages: {', '.join(missing)}; run pip install {' '.join(missing)}"
         raise ConfigError(message, code="not-installed")
 
 

@@ -228,7 +228,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
     try:
         from distributed import Client
     except ImportError as error:
-        message = "--on requires Dask; run pip install 'comlad[dask]'"
+        message = "--on requires Dask; run pip install distributed"
         raise ConfigError(message, key="--on", code="not-installed") from error
     try:
         client = Client(f"tcp://{scheduler}", timeout="10s", set_as_default=False)

@@ -273,4 +273,4 @@ def test_unknown_name_suggests_a_similar_one() -> None:
 def test_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch, data: str) -> None:
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
 
-    assert "pip install 'comlad[lab]'" in error_for(data, "not-installed")
+    assert "pip install scikit-learn" in error_for(data, "not-installed")

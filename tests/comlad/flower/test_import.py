@@ -12,7 +12,7 @@ def test_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "flwr", None)
     monkeypatch.delitem(sys.modules, "comlad.flower._strategy", raising=False)
 
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'comlad\[flower\]'"):
+    with pytest.raises(ModuleNotFoundError, match=r"pip install flwr"):
         _ = comlad.flower.RobustStrategy
 
 
@@ -21,5 +21,5 @@ def test_says_what_to_install_for_nvflare(monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "nvflare", None)
 
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'comlad\[nvflare\]'"):
+    with pytest.raises(ModuleNotFoundError, match=r"pip install nvflare"):
         import_module("comlad.nvflare")

@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(
         find_spec("distributed") is None,
-        reason="NOT TESTED: a Dask cluster. pip install 'comlad[dask]'",
+        reason="NOT TESTED: a Dask cluster. pip install distributed",
     ),
 ]
 SEEDS = 6

@@ -60,8 +60,7 @@ def test_says_how_to_install_a_missing_package(
         main(["demo", "--out", str(tmp_path / "out")])
 
     error = capsys.readouterr().err
-    assert package in error
-    assert "pip install 'comlad[lab]'" in error
+    assert f"pip install {package}" in error
     assert not (tmp_path / "out").exists()
 
 
