@@ -1,5 +1,6 @@
-"""A device in JavaScript, written from docs/reference/protocol.md, in a run with Python devices."""
+"""The JavaScript device of examples/node-device, in a run with Python devices."""
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -7,10 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, devices, serving
+from cluster import PATIENCE_S, devices, serving, summary_in
+from document_text import code_blocks, read_page
+from example_copies import copy_examples, run_script
 from parity import run_simulated
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import prepare, read_experiment, read_experiment_file
 
 pytestmark = [
     pytest.mark.long,  # installs packages from the network
@@ -18,8 +21,6 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed"),
 ]
 
-SOURCE = Path(__file__).parent / "node"
-PROTO = SOURCE.parents[2] / "proto"
 RUN: dict[str, Any] = {
     "name": "node",
     "rounds": 3,
@@ -69,8 +70,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The device's program with its packages installed."""
-    directory = tmp_path_factory.mktemp("node")
-    shutil.copytree(SOURCE, directory, dirs_exist_ok=True)
+    directory = copy_examples(tmp_path_factory.mktemp("clone")) / "node-device"
     npm = ["npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts"]
     done = subprocess.run(npm, cwd=directory, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -78,11 +78,36 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "device.js"
 
 
+def run_honestly(program: Path, address: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["node", program, "--factor=1"],
+        env=os.environ | {"COMLAD_SERVER": address, "COMLAD_DEVICE": "4,3"},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+
+
+def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> None:
+    (script,) = code_blocks(read_page("docs/guides/other-languages.md"), "sh")
+    out, file = program.parent / "out", program.with_name("experiment.toml")
+
+    run_script(script, program.parents[2])
+
+    built_in = read_experiment_file(file, ["attack={kind='sign-flip',factor=-10}"])
+    run_simulated(prepare(built_in), tmp_path)
+    model, expected = np.load(out / "node" / "model.npy"), np.load(tmp_path / "model.npy")
+    np.testing.assert_allclose(model, expected, rtol=0, atol=1e-12)
+    assert summary_in(out / "node")["accuracy"] > 0.9
+    assert summary_in(out / "mean")["accuracy"] < 0.2
+
+
 @pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=EXPERIMENTS)
 def test_leads_to_the_same_model(program: Path, tmp_path: Path, experiment: dict[str, Any]) -> None:
     with serving(experiment, tmp_path) as server, devices(server.address, "0-2"):
-        command = ["node", str(program), server.address, "4,3", str(PROTO)]
-        subprocess.run(command, check=True, timeout=PATIENCE_S)
+        done = run_honestly(program, server.address)
+        assert done.returncode == 0, done.stderr
         server.finish()
 
     run_simulated(prepare(read_experiment(experiment)), tmp_path / "python")
@@ -95,10 +120,7 @@ def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None
     experiment = LINEAR | {"estimator": {"kind": "ef21"}, "compressor": TOP | {"dtype": "float16"}}
 
     with serving(experiment, tmp_path) as server:
-        command = ["node", str(program), server.address, "4,3", str(PROTO)]
-        done = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=PATIENCE_S
-        )
+        done = run_honestly(program, server.address)
 
     assert done.returncode == 1
     reason = "estimator ef21, dtype float16"

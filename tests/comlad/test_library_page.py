@@ -1,23 +1,22 @@
-"""The Python blocks of docs/guides/library.md."""
+"""The examples that use aggregators and attacks without a run."""
 
-import re
-from importlib.util import find_spec
-from pathlib import Path
+import runpy
 
 import pytest
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/library.md").read_text("utf-8")
-BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+
+def test_blocks_of_the_page_run() -> None:
+    _, _, page = read_page("docs/guides/python-api.md").partition("## Aggregate arrays")
+    aggregates, attacks = code_blocks(page, "python")
+
+    exec(aggregates, {})
+    exec(attacks, {})
 
 
-@pytest.mark.parametrize("block", BLOCKS, ids=range(len(BLOCKS)))
-def test_runs(block: str, capsys: pytest.CaptureFixture[str]) -> None:
-    if "import torch" in block and find_spec("torch") is None:
-        pytest.skip(
-            "NOT TESTED: the PyTorch loop of docs/guides/library.md, as torch is not installed"
-        )
+@pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
+def test_training_loop_converges(library: str, capsys: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(str(EXAMPLES / "aggregate" / f"{library}_loop.py"))
 
-    exec(compile(block, "docs/guides/library.md", "exec"), {})
-
-    for line in capsys.readouterr().out.splitlines():  # "loss: 1.2e-9"
-        assert float(line.rpartition(":")[2]) < 1e-3
+    assert float(capsys.readouterr().out.rpartition(":")[2]) < 1e-3  # "loss: 1.2e-9"

@@ -1,4 +1,4 @@
-"""The studies of docs/guides/fine-tuning.md: their files are valid, and the page has their results."""
+"""The studies of docs/results/fine-tuning.md are valid, and the page shows their results."""
 
 import re
 from pathlib import Path
@@ -9,10 +9,11 @@ from comlad.experiment import read_experiment
 from comlad_lab.study import Changes
 
 STUDIES = Path(__file__).parents[2] / "docs/results/fine-tuning"
-SHOWN = ["text", "images", "text-ten", "text-long", "scratch"]
+SHOWN = ["text", "images", "scratch"]
+LINKED = ["text-ten", "text-long", "text-rates", "images-rates", "scratch-rates"]
 
 
-@pytest.mark.parametrize("name", [*SHOWN, "text-rates", "images-rates", "scratch-rates"])
+@pytest.mark.parametrize("name", [*SHOWN, *LINKED])
 def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
     study = Changes([]).read(STUDIES / f"{name}.toml")
 

@@ -1,12 +1,13 @@
 """The commands, the plug-in and the numbers of the pages on privacy."""
 
 import math
-import re
 from pathlib import Path
 from statistics import NormalDist
 
 import pytest
 from cluster import free_address, summary_in
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES
 from page_hosts import complete, follow, make_hosts
 from parity import run_simulated
 from privacy_trials import private_tables, write_records
@@ -14,21 +15,16 @@ from privacy_trials import private_tables, write_records
 from comlad.experiment import prepare, read_experiment
 from comlad.privacy import epsilon_of, mu_of
 
-DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "privacy.md").read_text("utf-8")
-
-
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+PAGE = read_page("docs/guides/differential-privacy.md")
 
 
 @pytest.mark.long
 def test_the_steps_give_a_simulated_and_a_protected_model(tmp_path: Path) -> None:
     make_hosts(tmp_path, ["home"], PAGE)
+    (tmp_path / "home/experiment.toml").rename(tmp_path / "home/private.toml")
+    script = "".join(code_blocks(PAGE, "sh")).removeprefix("cd examples/hospitals\n")
 
-    with follow(
-        tmp_path, "home", "".join(blocks("sh")), int(free_address().split(":")[1])
-    ) as steps:
+    with follow(tmp_path, "home", script, int(free_address().split(":")[1])) as steps:
         assert "against the server" in complete(steps)
 
     simulated, protected = (summary_in(tmp_path / "home/out" / x) for x in ("private", "protected"))
@@ -37,10 +33,14 @@ def test_the_steps_give_a_simulated_and_a_protected_model(tmp_path: Path) -> Non
 
 
 def test_the_plugin_trains(tmp_path: Path) -> None:
-    (tmp_path / "centre.py").write_text(blocks("python")[0])
     data = write_records(tmp_path).format(device=0)
     tables = private_tables("privacy={epsilon=50,clip=40}")
-    tables["problem"] = {"kind": "./centre.py:Centre", "data": data, "standardize": False}
+    kind = f"{EXAMPLES}/plugins/center.py:Center"
+    tables["problem"] = {
+        "kind": kind,
+        "data": data,
+        "standardize": False,
+    }
 
     loss = run_simulated(prepare(read_experiment(tables, tmp_path)), tmp_path / "out")["loss"]
 
@@ -52,5 +52,8 @@ def test_has_the_numbers_of_the_accountant() -> None:
     rates = [normal.cdf(normal.inv_cdf(0.05) + mu_of(epsilon, 1e-5)) for epsilon in (1, 2, 4, 8)]
 
     row = " | ".join(str(math.ceil(100 * rate)) for rate in rates)
-    assert row in (DOCS / "privacy-promise.md").read_text("utf-8")
+    assert row in PAGE
+    doubled = (epsilon_of(2 * mu_of(epsilon, 1e-5), 1e-5) for epsilon in (1, 2, 4, 8))
+    assert " | ".join(f"{epsilon:.1f}" for epsilon in doubled) in PAGE
+    assert f"σ = {100**0.5 / mu_of(8, 1e-5):.1f}." in PAGE
     assert f"ε = {epsilon_of(2**0.5 * mu_of(8, 1e-5), 1e-5):.1f}." in PAGE

@@ -1,12 +1,12 @@
 """The commands and the claims of docs/guides/federated-data.md."""
 
-import re
 from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
 import pytest
 from cluster import free_address, summary_in
+from document_text import code_blocks, read_page
 from numpy.typing import NDArray
 from page_hosts import complete, follow, make_hosts
 
@@ -15,9 +15,7 @@ from comlad_lab.split import split_data
 
 pytestmark = pytest.mark.integration
 
-ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs/guides/federated-data.md").read_text("utf-8")
-STEPS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+PAGE = read_page("docs/guides/federated-data.md")
 HOSPITALS = [f"hospital-{device}" for device in range(5)]
 
 
@@ -25,9 +23,10 @@ HOSPITALS = [f"hospital-{device}" for device in range(5)]
 def test_the_steps_give_a_model(tmp_path: Path) -> None:
     make_hosts(tmp_path, ["home", "server", *HOSPITALS], PAGE)
     port = int(free_address().rpartition(":")[2])
-    copy, serve, join, local = STEPS
+    local, copy, serve, join, _ = code_blocks(PAGE, "sh")
+    local = local.removeprefix("cd examples/hospitals\n")
 
-    with follow(tmp_path, "home", copy, port) as process:
+    with follow(tmp_path, "home", local + copy, port) as process:
         complete(process)
     assert {path.name for path in (tmp_path / "hospital-3").iterdir()} == {
         *("device-3", "device-3.csv")
@@ -39,15 +38,10 @@ def test_the_steps_give_a_model(tmp_path: Path) -> None:
             running.append(stack.enter_context(follow(tmp_path, host, step, port)))
         for process in running:
             complete(process)
-    with follow(tmp_path, "home", local, port) as process:
-        complete(process)
 
-    networked, together, alone = (
-        summary_in(tmp_path / directory)
-        for directory in ("server/out", "home/out/together", "home/out/alone")
-    )
+    networked, simulated = (summary_in(tmp_path / x) for x in ("server/out", "home/out/hospitals"))
     assert networked["transport"] == "mtls"
-    assert networked["model_sha256"] == together["model_sha256"] != alone["model_sha256"]
+    assert networked["model_sha256"] == simulated["model_sha256"]
 
 
 def first_vector(directory: Path) -> NDArray[np.float64]:

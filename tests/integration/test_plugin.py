@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from cluster import run_comlad, run_summary, write_experiment_file
-from document_text import files_in
+from example_copies import EXAMPLES
 
 from comlad.config import read_toml
 
@@ -91,8 +91,7 @@ def test_list_shows_the_package_of_a_component(environment: dict[str, str]) -> N
 
 def test_both_engines_run_components_from_a_file(tmp_path: Path) -> None:
     shutil.copytree(PLUGIN / "files", tmp_path / "code")
-    page = (PLUGIN.parents[1] / "docs/guides/plugins.md").read_text("utf-8")
-    (tmp_path / "code" / "int8.py").write_text(files_in(page)["int8.py"])
+    shutil.copy(EXAMPLES / "plugins" / "int8.py", tmp_path / "code")
     file = write_experiment_file(tmp_path, FROM_A_FILE)
 
     networked = run_summary(file, tmp_path / "a", "--per-process", 3)

@@ -1,7 +1,6 @@
 """The commands and files of the README, the tutorial, and pages that go on from it."""
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -11,7 +10,8 @@ from pathlib import Path
 import pytest
 from cluster import free_address, summary_in
 from command_lines import commands_in
-from document_text import code_blocks, files_in
+from document_text import code_blocks, files_in, read_page
+from example_copies import EXAMPLES, copy_examples, run_script
 from parity import run_simulated
 
 from comlad.errors import ConfigError
@@ -22,14 +22,13 @@ from comlad_lab.study import read_study
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
-TUTORIAL = ["first-run", "attack-and-rule", "study", "network", "hosts"]
-PATHS = ["README.md", *(f"docs/tutorials/{name}.md" for name in TUTORIAL)]
+PATHS = ["README.md", *sorted(f"docs/tutorials/{x.name}" for x in ROOT.glob("docs/tutorials/*.md"))]
 PATHS += [
     "docs/guides/measure-bandwidth.md",
     "docs/guides/emulate-links.md",
     "docs/guides/studies.md",
 ]
-PAGES = {path: (ROOT / path).read_text("utf-8") for path in PATHS}
+PAGES = {path: read_page(path) for path in PATHS}
 COMMANDS = [
     words
     for page in PAGES.values()
@@ -40,29 +39,20 @@ COMMANDS = [
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """A directory with all files of the pages; experiments have 10 rounds, studies one seed."""
+    """examples/digits with the pages' files; experiments have 10 rounds, studies one seed."""
+    directory = copy_examples(tmp_path, rounds=10) / "digits"
     for page in PAGES.values():
         for name, text in files_in(page).items():
             short = re.sub(r"(?m)^rounds = \d+$", "rounds = 10", text)
             short = re.sub(r"(?m)^seeds = \d+$", "seeds = 1", short)
             assert (short != text) == name.endswith(".toml")
-            (tmp_path / name).write_text(short)
-    return tmp_path
+            (directory / name).write_text(short)
+    return directory
 
 
 def run_commands(script: str, directory: Path) -> None:
     """Run the commands of a page in the directory."""
-    programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    done = subprocess.run(
-        ["bash", "-euc", script.replace("127.0.0.1:5757", free_address())],
-        cwd=directory,
-        env={**os.environ, "PATH": programs},
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=200,
-    )
-    assert done.returncode == 0, done.stderr
+    run_script(script.replace("127.0.0.1:5757", free_address()), directory)
 
 
 def with_marks(path: str) -> object:
@@ -82,9 +72,11 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
         except ConfigError as error:
             pytest.skip(f"NOT TESTED HERE: {error}")
     script = re.sub(r"(?m)^(make|source) .*\n", "", script)  # tests run in an installation
+    folders = re.findall(r"(?m)^cd (.+)$", script)
 
-    run_commands(script, directory)
+    run_commands(script, directory.parents[1] if folders else directory)
 
+    directory = directory.parents[1] / folders[0] if folders else directory
     outs = re.findall(r"--out (\S+)", script)
     assert all(list((directory / out).glob("*.json")) for out in outs)
     if "model_sha256" in script:
@@ -112,17 +104,15 @@ def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
     rows = re.findall(
         r"^\| (\S[^|]*) \| \**0\.", PAGES["docs/tutorials/compare-defenses.md"], re.MULTILINE
     )
-    assert [*study.axes["rule"]] == rows
+    assert [*study.axes["aggregator"]] == rows
     assert " | ".join(study.axes["attack"]) in PAGES["docs/tutorials/compare-defenses.md"]
 
 
 def test_readme_and_tutorial_have_the_same_experiment(tmp_path: Path) -> None:
-    experiments = []
-    for path in ("README.md", "docs/tutorials/quickstart.md"):
-        (tmp_path / "digits.toml").write_text(files_in(PAGES[path])["digits.toml"])
-        experiments.append(read_experiment_file(tmp_path / "digits.toml"))
+    (tmp_path / "digits.toml").write_text(files_in(PAGES["README.md"])["digits.toml"])
 
-    assert experiments[0] == experiments[1]
+    example = read_experiment_file(EXAMPLES / "digits" / "digits.toml")
+    assert read_experiment_file(tmp_path / "digits.toml") == example
 
 
 @pytest.mark.long
@@ -148,10 +138,11 @@ def test_make_demo_trains_four_defences(tmp_path: Path) -> None:
 
 def test_have_no_other_command() -> None:
     """Every command of these pages is one that the tests above run."""
-    scripts = [block for page in PAGES.values() for block in code_blocks(page, "sh")]
+    blocks = [block for page in PAGES.values() for block in code_blocks(page, "sh")]
+    scripts = [block.replace("\\\n", "") for block in blocks]
 
     assert {line.split()[0] for script in scripts for line in script.splitlines()} == {
-        *("make", "source", "grep", "wait"),
+        *("cd", "make", "source", "grep", "wait"),
         *("comlad", "comlad-server", "comlad-device", "comlad-byzantine"),
     }
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-from document_text import code_blocks, files_in
+from document_text import code_blocks, read_page
 from expected_errors import raises
 from own_tables import patients, run_on
 
@@ -168,11 +168,11 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # json.load(open(…))
 def test_all_ways_of_the_page_predict_the_same() -> None:
-    page = (Path(__file__).parents[2] / "docs/guides/tabular-data.md").read_text("utf-8")
-    Path("wine.toml").write_text(files_in(page)["wine.toml"])
+    page = read_page("docs/guides/tabular-data.md")
+    Path("wine.toml").write_text(read_page("examples/wine/wine.toml"))
     names: dict[str, Any] = {}
 
-    for line in "".join(code_blocks(page, "sh")).splitlines():
+    for line in "".join(code_blocks(page, "sh")).splitlines()[1:]:  # after cd
         comlad(line.split()[1:])
 
     predicted = pd.read_csv("predicted.csv").label

@@ -1,11 +1,10 @@
 """Attacks outside of a run, and their honest vectors as an array."""
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from document_text import files_in
+from example_copies import EXAMPLES
 from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
 
@@ -125,10 +124,8 @@ def test_arithmetic_with_the_honest_mean_gives_plain_values() -> None:
     assert [type(x) for x in (2 * mean, mean @ mean, mean.sum())] == [np.ndarray, *[np.float64] * 2]
 
 
-def test_omniscient_attack_of_the_page_works_in_a_run_and_a_loop(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs/guides/plugins.md").read_text("utf-8")
-    (tmp_path / "edge.py").write_text(files_in(page)["edge.py"])
-    kind = f"{tmp_path}/edge.py:Edge"
+def test_omniscient_attack_of_the_page_works_in_a_run_and_a_loop() -> None:
+    kind = f"{EXAMPLES}/plugins/edge.py:Edge"
 
     sent = sent_in_a_run(attack={"kind": kind})
 

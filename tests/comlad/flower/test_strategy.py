@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from document_text import read_page
 from expected_errors import raises
 from rule_tables import RULES, WEIGHTED
 
@@ -34,7 +35,7 @@ from flwr.supercore.task_identity import TaskIdentity  # noqa: E402
 
 from comlad.flower import RobustStrategy  # noqa: E402
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/flower.md").read_text("utf-8")
+PAGE = read_page("docs/guides/flower.md")
 MODEL = np.array([10.0, 20.0])
 Content = Callable[[int], Any]
 

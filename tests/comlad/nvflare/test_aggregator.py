@@ -1,8 +1,9 @@
-"""The aggregator with NVFlare's own objects, and the job of docs/guides/nvflare.md in its simulator."""
+"""The aggregator with NVFlare's own objects, and examples/nvflare in its simulator."""
 
 import inspect
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from document_text import code_blocks, files_in
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES
 from expected_errors import raises
 
 from comlad.aggregation import TrimmedMean
@@ -27,7 +29,7 @@ from nvflare.app_common.utils.fl_model_utils import FLModelUtils  # noqa: E402
 
 from comlad.nvflare import RobustAggregator  # noqa: E402
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/nvflare.md").read_text("utf-8")
+PAGE = read_page("docs/guides/nvflare.md")
 MODEL: dict[str, Any] = {
     "w": np.array([100], np.float32),
     "running_var": np.ones(1, np.float16),
@@ -129,8 +131,7 @@ def test_refuses_to_tolerate_the_client_with_most_samples() -> None:
 
 def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
     exec(code_blocks(PAGE, "python")[0], {})
-    for name, text in files_in(PAGE).items():
-        (tmp_path / name).write_text(text, "utf-8")
+    shutil.copytree(EXAMPLES / "nvflare", tmp_path, dirs_exist_ok=True)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
     ended = subprocess.run(

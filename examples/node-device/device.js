@@ -1,17 +1,27 @@
+#!/usr/bin/env node
 'use strict';
-// An honest device, written from docs/reference/protocol.md and the .proto files alone.
+// A malicious device, written from docs/reference/protocol.md and the .proto files alone.
 //
-//     node device.js HOST:PORT IDS PROTO_DIRECTORY
+//     COMLAD_SERVER=HOST:PORT COMLAD_DEVICE=ID[,ID...] node device.js [--factor=-2]
+//
+// It computes the honest update and sends attack(update). With --factor=1 it is an honest device.
 //
 // It supports linear and softmax regression, local steps, the cyclic code, and three compressors in
-// float32 or float64: identity, top-k, and random-sparsification of coordinates that the server
-// chooses. It ends with an error in an experiment that needs anything else.
+// float32 or float64: identity, top-k, and random-sparsification with masks that the server
+// chooses. It exits with an error if the experiment needs anything else. It does not support TLS.
 
 const { createHash } = require('node:crypto');
+const { join } = require('node:path');
+const { parseArgs } = require('node:util');
 const grpc = require('@grpc/grpc-js');
 const { loadSync } = require('@grpc/proto-loader');
 
-const [address, ids, protos] = process.argv.slice(2);
+const { factor = '-2' } = parseArgs({ options: { factor: { type: 'string' } } }).values;
+
+// Replace this function with your own attack.
+const attack = (update) => update.map((value) => Number(factor) * value);
+
+const protos = join(__dirname, '..', '..', 'proto');
 const definition = loadSync(['comlad/v1/training.proto', 'comlad/v1/dataset.proto'], {
   includeDirs: [protos], keepCase: true, longs: Number, enums: String, oneofs: true, defaults: true,
 });
@@ -165,12 +175,15 @@ function replyTo(round, { device_count: N, coding, compressors }, gradient) {
     const mean = x.map((_, q) => sum(gradients.map((each) => each[q])) / load);
     const { common_mask_key: common, mask_keys: keys } = round;
     const key = common.length ? common : keys.subarray(16 * i, 16 * (i + 1));
-    return { slot: round.slots[i] ?? i, ...compress(compressors[0], mean, key) };
+    return { slot: round.slots[i] ?? i, ...compress(compressors[0], attack(mean), key) };
   });
   return { round: round.round, plan_id: round.plan_id, parts };
 }
 
 async function main() {
+  const { COMLAD_SERVER: address, COMLAD_DEVICE: ids, COMLAD_KEYS: keys } = process.env;
+  if (!address || !ids) throw new Error('set COMLAD_SERVER and COMLAD_DEVICE');
+  if (keys) throw new Error('not supported: TLS');
   const client = new TrainingService(address, grpc.credentials.createInsecure());
   const stream = client.Train();
   stream.write({ join: { device_ids: ids.split(',').map(Number), protocol: 2 } });
