@@ -23,7 +23,7 @@ _TAIL = """\
 - **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
   An estimator with error feedback requires a contractive one. See [Estimators](estimators.md).
 - **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
-  they do not support [weights](weights.md).
+  they do not support [weights](federated-data.md#weight-sites-by-sample-count).
 - **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
 - **Audits and rounding.** [Audits](audits.md) refuse a host that rounds differently from the server
   if an attack could hide in that difference.

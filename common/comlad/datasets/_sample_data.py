@@ -55,7 +55,7 @@ class SampleData:
             devices never change, and the split uses neither owners nor `sizes`).
         weights: The weighting of subsets; subset k has m_k samples. "equal": f_k is the subset's
             mean loss, and all updates count equally. "samples": the aggregator weights each update
-            by m_k (see weights.md). "scaled": f_k is multiplied by N m_k / m, so the mean gradient
+            by m_k. "scaled": f_k is multiplied by N m_k / m, so the mean gradient
             equals the gradient over all m samples, as gradient codes assume, but gradient norms
             differ (default: "equal").
         alpha: The concentration of the Dirichlet split; smaller values are more non-IID.
