@@ -1,4 +1,4 @@
-"""Run the study byzfl.toml with comlad and with ByzFL, and print the table of docs/concepts/comparison.md.
+"""Run byzfl.toml with comlad and with ByzFL, and print the table of docs/results/byzfl.md.
 
 Aggregators and attacks are labeled with ByzFL's class names. ByzFL splits the samples and draws
 the minibatches itself, so the two libraries share only the test set.

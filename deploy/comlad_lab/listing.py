@@ -74,7 +74,8 @@ _FAMILY_TEXTS = {
     "aggregators": "An aggregator combines the updates. An update with a non-finite value is "
     "dropped first, and the aggregator then expects one fewer Byzantine device.",
     "steps": "The server optimizer, which applies the aggregate to the model.",
-    "presets": "The top-level key `preset` fills in several tables at once: [Presets](presets.md).",
+    "presets": "The top-level key `preset` fills in several tables at once. See "
+    "[Compression](../concepts/compression.md#presets).",
 }
 
 _ARGUMENTS = "\n\nArgs:\n"

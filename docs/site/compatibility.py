@@ -12,7 +12,7 @@ _HEAD = """\
 
 comlad's features can be combined freely, with the exceptions on this page. An experiment that
 contains one of them is refused before it starts, with the reason and the fix shown here.
-Combinations that work but [train poorly](presets.md#combinations-that-train-poorly) only get a
+Combinations that work but [train poorly](../concepts/compression.md#presets) only get a
 warning.
 
 This page is generated from the table that comlad checks, by `python docs/site/compatibility.py`.
@@ -21,13 +21,13 @@ _TAIL = """\
 ## Checks that depend on the component or the data
 
 - **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
-  An estimator with error feedback requires a contractive one. See [Estimators](estimators.md).
+  An estimator with error feedback requires a contractive one. See [Compression](../concepts/compression.md).
 - **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
-  they do not support [weights](federated-data.md#weight-sites-by-sample-count).
+  they do not support [weights](../guides/federated-data.md#weight-sites-by-sample-count).
 - **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
-- **Audits and rounding.** [Audits](audits.md) refuse a host that rounds differently from the server
+- **Audits and rounding.** [Audits](../guides/audits.md) refuse a host that rounds differently from the server
   if an attack could hide in that difference.
-- **Privacy and statistics.** With [privacy](privacy.md), devices report neither metrics nor feature
+- **Privacy and statistics.** With [privacy](../guides/differential-privacy.md), devices report neither metrics nor feature
   scales, and a protected run requires `comlad-server` and `comlad-device --ledger`.
 """
 

@@ -99,7 +99,7 @@ This page lists every key of an experiment file. `make reference` generates it f
 - Paths are relative to the experiment file.
 - `--set table.key=value` overrides a key on the command line.
 - `kind` selects a component, and determines the table's other keys. It can also name a custom
-  class, such as `"./my_attack.py:Mirror"`. [Algorithms](../algorithms.md) has the formulas.
+  class, such as `"./my_attack.py:Mirror"`. [Algorithms](algorithms.md) has the formulas.
 - A kind accepts the keys of every list that names it; keys that several kinds share come first.
 
 ## Editor support
@@ -113,7 +113,7 @@ Taplo and the Even Better TOML extension of VS Code, put its path in the first l
 
 The schema checks names, types and required keys, except `devices.count` and the `[step]` table,
 which Compose and studies often provide. comlad checks those, ranges and
-[feature combinations](../compatibility.md) when a run starts. The schema does not cover study
+[feature combinations](compatibility.md) when a run starts. The schema does not cover study
 files, and it flags kinds from installed plug-in packages as unknown.
 """
 

@@ -59,7 +59,7 @@ def main(directory: Path) -> None:
         target.write_text(text, "utf-8")
         waiting += links - found
         found |= links
-    with (pages / "commands.md").open("a", encoding="utf-8") as page:
+    with (pages / "reference/commands.md").open("a", encoding="utf-8") as page:
         page.writelines(option_sections())
     write_reference(pages / "reference")
 

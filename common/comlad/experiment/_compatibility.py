@@ -261,7 +261,7 @@ CONFLICTS = (
         _PRIVACY,
         _SCRIPTS,
         "comlad cannot bound the influence of a record on a script's update",
-        "remove [privacy] and use Opacus in the script (see docs/guides/own-loop.md)",
+        "remove [privacy] and use Opacus in the script",
     ),
     Conflict(_LOCAL, _SCRIPTS, _OWN_LOOP, "remove [local]"),
     Conflict(_MINIBATCHES, _SCRIPTS, _OWN_LOOP, "remove sampling.batch_size"),

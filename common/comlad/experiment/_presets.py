@@ -1,7 +1,7 @@
 """Presets: named bundles of settings for training with local steps.
 
 A preset only fills in keys that the experiment leaves unset. The experiment.toml of a run contains
-the resulting settings instead of the preset. docs/guides/presets.md explains the values.
+the resulting settings instead of the preset. See docs/concepts/compression.md.
 """
 
 from collections.abc import Mapping

@@ -13,7 +13,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import parse, require_size, too_large
 
 # See Join.protocol in training.proto.
-PROTOCOL = 2
+PROTOCOL = 3
 # Enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16
