@@ -41,8 +41,9 @@ class Lookback(RoundHook):
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
         earlier = Arithmetic(build=self._build)
         self._is_enabled = rounds_alike(self._method, earlier, build, is_match=False)
-        # By device id: the next entry of the history, and the states that it may start from.
-        self._verified: dict[int, tuple[int, list[StateVectors]]] = {}
+        # By device id: the next entry of the history, and the states that it may start from. They
+        # are keyed by `LastAccepted.next_round`, because a skipped round discards the new state.
+        self._verified: dict[int, tuple[int, dict[int, list[StateVectors]]]] = {}
 
     def closing(self) -> bool:
         return self._is_enabled
@@ -63,27 +64,28 @@ class Lookback(RoundHook):
         """The first round in which a device's reply differs from that of an honest device."""
         method, history = self._method, self._rollback.history
         group = DeviceGroup(method, (device,), (device_key(method.seed, device),))
-        start, states = self._verified.get(device, (0, []))
+        start, states = self._verified.get(device, (0, {}))
         for entry in map(history.__getitem__, range(start, len(history))):
             if device in entry["recovered"]:  # it may continue from the old state or the new one
-                known = {name: states[0][name] for name in method.estimator.replicated}
                 model = entry.get("sent", entry["model"])
-                states = [*states, method.estimator.recover(known, model)]
+                for each in (states[last] for last in states if last):
+                    known = {name: each[0][name] for name in method.estimator.replicated}
+                    each.append(method.estimator.recover(known, model))
             rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
             for (sender, round, last, steps), digest in rows:
                 if sender != device:
                     continue
                 assignment = self._rollback.assignment(entry, device, last, steps)
-                runs = [
-                    run_devices(group, assignment, [each]) for each in (states if last else [{}])
-                ]
-                states = [
+                before = states[last] if last else [{}]
+                runs = [run_devices(group, assignment, [each]) for each in before]
+                after = [
                     run.state_after(0, own)
                     for run in runs
                     if (own := run.payloads[0]) is not None
                     and reply_digest(own.value_bytes, own.index_bytes) == digest.tobytes()
                 ]
-                if not states:
+                if not after:
                     return int(round)
+                states = {last: before, round + 1: after}
         self._verified[device] = len(history), states
         return None

@@ -95,14 +95,19 @@ def test_looks_back_after_a_restart_only_with_the_same_build(
     assert caught(finish(Simulation(prepared, snapshot=first.snapshot()))) == expected
 
 
+@pytest.mark.parametrize("quorum", [1, 4])
 @pytest.mark.parametrize("kind", PRIVATE_STATES)
-def test_accuses_no_device_that_is_late_or_loses_its_state(kind: str) -> None:
+def test_accuses_no_device_after_lost_states_or_skipped_rounds(kind: str, quorum: int) -> None:
     rng = fresh_rng()
 
     def some() -> frozenset[int]:
         return frozenset(np.flatnonzero(rng.random(5) < 0.25).tolist())
 
     participation = [Participation(some(), recovered=some()) for _ in range(30)]
-    prepared = unaudited(kind, "audit.lookback=0", "rounds=30")
+    participation[0] = Participation()  # only a device with a state can lose it
+    skips = f"devices.quorum={quorum}", "devices.too_few=skip"
+    prepared = unaudited(kind, "audit.lookback=0", "rounds=30", *skips)
+    simulation = Simulation(prepared, participation=participation)
 
-    assert not caught(finish(Simulation(prepared, participation=participation)))
+    assert not caught(finish(simulation))
+    assert quorum == 1 or simulation.session.totals.skipped > 3
