@@ -144,7 +144,7 @@ def recover_states(
     for device in range(len(plan.last_accepted)) if participants is None else participants:
         accepted = plan.last_accepted[device]
         state = states.get(device, NO_STATE)
-        if device in lost or (accepted.next_round and not state.estimator):
+        if accepted.next_round and (device in lost or not state.estimator):
             from_server = estimator.recover(server_states.get(device, {}), plan.model)
             recovered[device] = state._replace(estimator=from_server)
     return recovered

@@ -104,7 +104,6 @@ def test_accuses_no_device_after_lost_states_or_skipped_rounds(kind: str, quorum
         return frozenset(np.flatnonzero(rng.random(5) < 0.25).tolist())
 
     participation = [Participation(some(), recovered=some()) for _ in range(30)]
-    participation[0] = Participation()  # only a device with a state can lose it
     skips = f"devices.quorum={quorum}", "devices.too_few=skip"
     prepared = unaudited(kind, "audit.lookback=0", "rounds=30", *skips)
     simulation = Simulation(prepared, participation=participation)
