@@ -2,8 +2,9 @@
 
 After one forged momentum, every later reply is harmful, but passes its audit because it follows
 from that state. A reply that is far from the aggregate therefore makes the server recompute all of
-the device's replies from the rollback history. Distance alone never accuses a device. A later
-lookback continues where the previous one ended.
+the device's replies from the rollback history. So does a state that was withheld in the previous
+round, because a device could otherwise trade a failed audit for a warning. Suspicion alone never
+accuses a device. A later lookback continues where the previous one ended.
 """
 
 from collections.abc import Mapping
@@ -37,10 +38,10 @@ class Lookback(RoundHook):
     def __init__(self, auditor: Auditor, rollback: Rollback, saved: HookState | None) -> None:
         self._auditor, self._rollback, self._method = auditor, rollback, auditor.method
         build = describe_build()
-        self._build: str = saved.values["build"] if saved else build
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        earlier = Arithmetic(build=self._build)
+        earlier = Arithmetic(build=saved.values["build"] if saved else build)
         self._is_enabled = rounds_alike(self._method, earlier, build, is_match=False)
+        self._build = build if self._is_enabled else "mixed"
         # By device id: the next entry of the history, and the states that it may start from. They
         # are keyed by `LastAccepted.next_round`, because a skipped round discards the new state.
         self._verified: dict[int, tuple[int, dict[int, list[StateVectors]]]] = {}
@@ -50,12 +51,13 @@ class Lookback(RoundHook):
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         if self._rollback.last is not None:  # it may have truncated the history
-            self._verified.clear()
-        elif self._is_enabled and distances:
-            limit = self._auditor.settings.lookback * median(distances.values())
-            for device in distances.keys() - self._auditor.heterogeneous:
-                if not distances[device] < limit:
-                    self._auditor.audit.lookbacks[device] = partial(self._first_wrong, device)
+            self._verified, distances = {}, {}
+        auditor = self._auditor
+        limit = auditor.settings.lookback * median(distances.values() or [0])
+        suspects = {device for device, distance in distances.items() if not distance < limit}
+        suspects |= {f.device for f in auditor.findings if not f.out and f.round == state.round - 2}
+        for device in suspects - auditor.heterogeneous if self._is_enabled else ():
+            auditor.audit.lookbacks[device] = partial(self._first_wrong, device)
 
     def state(self) -> HookState:
         return HookState({"build": self._build}, {})

@@ -1,5 +1,6 @@
 """A forged private state is caught, even if its round was not audited."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ from loopback import loopback_server
 from parity import run_simulated
 from samples import fresh_rng, small, with_estimator
 
+from comlad.audit import RoundAudit
 from comlad.engine import DeviceState, device_messages
 from comlad.estimators import LAST_MODEL
 from comlad.experiment import Prepared
@@ -64,6 +66,24 @@ def test_catches_a_forged_state(
     assert "round 4" in summary["audit"]["caught"][0]["reason"]
 
 
+@pytest.mark.parametrize(("factor", "expected"), [(1, []), (1.001, [(2, "earlier")])])
+def test_looks_back_at_a_device_that_withholds_its_state(
+    monkeypatch: pytest.MonkeyPatch, factor: float, expected: list[tuple[int, str]]
+) -> None:
+    compute = RoundAudit.compute
+
+    def withhold(audit: RoundAudit, states: Any) -> None:
+        compute(audit, {**states, 2: None} if audit.plan.round == 7 else states)
+
+    monkeypatch.setattr(RoundAudit, "compute", withhold)
+    forge(monkeypatch, "comlad.session._simulated_devices", factor)
+
+    summary = finish(Simulation(unaudited("momentum", "audit.closing=1", "audit.lookback=1e9")))
+
+    assert caught(summary) == [(2, "unanswered"), *expected]
+    assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [4] * len(expected)
+
+
 def test_catches_it_over_a_network_as_in_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +113,18 @@ def test_looks_back_after_a_restart_only_with_the_same_build(
         monkeypatch.setattr("comlad.audit._lookback.describe_build", lambda: build)
 
     assert caught(finish(Simulation(prepared, snapshot=first.snapshot()))) == expected
+
+
+def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    forge(monkeypatch, "comlad.session._simulated_devices", -1000)
+    prepared, snapshot = unaudited("byz-dm21"), None
+    for build in ("numpy 2", "numpy 1", "numpy 2"):
+        monkeypatch.setattr("comlad.audit._lookback.describe_build", partial(str, build))
+        simulation = Simulation(prepared, snapshot=snapshot)
+        simulation.record(simulation.run_round())
+        snapshot = simulation.snapshot()
+
+    assert not caught(finish(simulation))
 
 
 @pytest.mark.parametrize("quorum", [1, 4])
