@@ -141,6 +141,8 @@ class Auditor(RoundHook):
         forced: Replaces the draw when a recorded run is replayed.
         findings: All failed audits.
         scale: S, the largest coordinate of all gradients that the auditor has computed.
+        restored_scale: The S to which a rollback returns once the audit of its round is concluded.
+            Otherwise a discarded model with huge gradients would widen the tolerance for good.
         heterogeneous: The devices that may round differently. A server adds to this set.
         committed: By device id, the digest of its private state after its last accepted reply,
             followed by the digest of the replacement if it has lost that state since.
@@ -164,7 +166,7 @@ class Auditor(RoundHook):
         saved: HookState | None = None,
     ) -> None:
         self.settings, self.method, self.rounds = settings, method, rounds
-        self._roster, self._planned = roster, rounds
+        self._roster, self._planned, self._discarded = roster, rounds, start.discarded
         self.heterogeneous = {*(settings.heterogeneous or ())}
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
@@ -174,6 +176,7 @@ class Auditor(RoundHook):
         self.forced: Collection[int] | None = None
         values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
         self.scale: float = values["scale"]
+        self.restored_scale: float | None = None
         self.heterogeneous.update(values.get("heterogeneous", ()))
         # By id of a device with a finding, the rounds of its last `forgive` passed audits.
         self._passed = {int(i): list[int](each) for i, each in values.get("passed", {}).items()}
@@ -211,7 +214,7 @@ class Auditor(RoundHook):
         return self._draw.needs_distances
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        replies, sent = self.replies, self.replies.sent
+        replies, sent, self._discarded = self.replies, self.replies.sent, state.discarded
         cached = state.cache.updates if replies.plan.max_staleness else {}
         known = {i: case for i, case in self._unaudited.items() if i in cached}
         known |= {i: self.case(i, sent[i]) for i in sent if i in cached}
@@ -247,7 +250,8 @@ class Auditor(RoundHook):
                 together.
         """
         audit, round = self.audit, self.audit.plan.round
-        self.scale = audit.scale
+        self.scale = audit.scale if self.restored_scale is None else self.restored_scale
+        self.restored_scale = None
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
                 self._strike(device, round, "wrong", verdict.reason)
@@ -321,7 +325,7 @@ class Auditor(RoundHook):
         passed = self._passed.get(device, [])
         if kind == "unanswered" and len(passed) == self.settings.forgive:
             # Strikes that have extended the run stay, or a device could extend it forever.
-            cleared = min(passed[0], self._planned - self.settings.closing - 1)
+            cleared = min(passed[0], self._planned + self._discarded - self.settings.closing - 1)
             earlier = [finding for finding in earlier if finding.round > cleared]
         count = 1 + sum(finding.kind == kind for finding in earlier)
         limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered

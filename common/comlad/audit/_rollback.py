@@ -124,6 +124,7 @@ class Rollback(RoundHook):
             return state
         entry = self.history[position] if len(self.history) else {"model": initial_model()}
         self.history.truncate(position)
+        self._auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
         self._unchecked, self._roster.busy = set(), {}
         discarded, model = state.round - position, entry["model"]
         self._auditor.rounds = max(self._auditor.rounds, self._planned + discarded)
@@ -155,6 +156,7 @@ class Rollback(RoundHook):
         arrays = {
             "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
             "model": before.model,
+            "scale": np.array([self._auditor.scale]),
             "sent": None if plan.model is before.model else plan.model,
             "permutation": plan.permutation,
             "replies": np.array(rows, np.uint32).reshape(-1, 4),

@@ -344,6 +344,8 @@ class Session:
         participation = closed.participation()
         for hook in self.hooks:
             participation = replace(participation, **hook.record())
+        # For the sites' choice; `add` repeats this for evaluations that are still pending.
+        self._selection = self._selection.after_rollback(participation.rollback)
         aggregated = {} if outcome.skipped else state.cache.updates
         self._latest = self._capture(state)
         measured = self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds

@@ -157,6 +157,20 @@ def test_passed_audits_clear_the_strikes_for_a_missing_state(
     assert [each.round for each in found if each.out] == ([out] if out else [])
 
 
+def test_forgives_a_missing_state_in_repeated_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    compute = RoundAudit.compute
+
+    def withhold(audit: RoundAudit, states: Any) -> None:
+        compute(audit, {**states, 0: None} if audit.plan.round in (15, 18, 21) else states)
+
+    monkeypatch.setattr(RoundAudit, "compute", withhold)
+    audit = {"per_round": 5, "closing": 0, "forgive": 2, "history_mb": 0}
+    changes = {"rounds": 12, "audit": audit, "estimator": {"kind": "momentum"}}
+    simulation = Simulation(audited("attack.schedule.first=11", **changes))
+
+    assert [each.out for each in findings(simulation) if each.device == 0] == [False] * 3
+
+
 def test_forgiven_strikes_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     compute = RoundAudit.compute
 

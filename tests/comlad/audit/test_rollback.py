@@ -11,11 +11,12 @@ from arrival_samples import Timetable
 from marker_attack import MARKED, Marker, marked
 
 from comlad.attacks import View
+from comlad.audit import Auditor
 from comlad.audit._history import History
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.runs import Participation, RollbackRecord, RoundRecord, describe_audits
+from comlad.runs import Participation, RollbackRecord, RoundRecord, SiteReport, describe_audits
 from comlad.session import Simulation
 
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
@@ -217,6 +218,34 @@ def test_forgets_a_best_model_from_a_discarded_round() -> None:
 
     assert simulation.session.best is not None
     assert not simulation.session.best.model[MARKED].any()
+
+
+def test_forgets_a_best_model_that_the_sites_chose_in_a_discarded_round() -> None:
+    def reports(round: int) -> dict[int, SiteReport]:
+        return dict.fromkeys(range(5), SiteReport(round, {"score": -abs(round - 8.0)}))
+
+    participation = [Participation(reports=reports(round)) for round in range(30)]
+    prepared = experiment([4, 11], "evaluation.maximize=site_score")
+    simulation = Simulation(prepared, participation=participation)
+
+    finish(simulation)
+
+    assert simulation.session.best is not None
+    assert not simulation.session.best.model[MARKED].any()
+
+
+def test_restores_the_scale_of_the_tolerance() -> None:
+    attack = 'attack={kind="constant", value=1e9, schedule={rounds=[4, 11]}}'
+    problem = 'problem={kind="least-squares", samples=20, dimension=30}'
+    simulation = Simulation(experiment([0], attack, problem, "step.learning_rate=1e-3"))
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+    first = auditor.scale
+
+    finish(simulation, 12)
+    inflated = auditor.scale
+    finish(simulation)
+
+    assert auditor.scale < 10 * first < inflated / 1000
 
 
 def test_a_view_of_the_history_survives_a_rollback() -> None:
