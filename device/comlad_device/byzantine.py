@@ -40,10 +40,14 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackOptions, Secrets
         if getattr(attack, "uses_honest_vectors", False) and not options.command:
             message = f"{options.attack} is omniscient; pass the server's file as --experiment"
             raise ConfigError(message, key="--experiment", code="missing")
+        if getattr(attack, "divides_trigger", False):
+            message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
+            raise ConfigError(message, key="--experiment", code="missing")
         return attack, shared, None
     settings = [] if options.attack is None else [f"attack.kind={options.attack}"]
     for assignment in options.set:
-        of_experiment = "." in assignment.partition("=")[0].removeprefix("schedule.")
+        key = assignment.partition("=")[0]
+        of_experiment = "." in key and not key.startswith(("schedule.", "trigger."))
         settings.append(assignment if of_experiment else f"attack.{assignment}")
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, settings)
@@ -60,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
         type=Path,
         metavar="FILE",
         help="the server's experiment file, which defines the attack and who attacks in each "
-        "round; required for omniscient attacks such as alie",
+        "round; required for omniscient attacks such as alie, and for backdoors",
     )
     parser.add_argument(
         "--attack",

@@ -1,12 +1,19 @@
 """Attacks: the messages that Byzantine devices send.
 
-An experiment file fills in three parameters of an attack if they have no default: `f` (the number
-of Byzantine devices), `tolerate` (the number that the aggregator expects) and `aggregator`.
+An experiment file fills in four parameters of an attack if they have no default: `f` (the number of
+Byzantine devices), `tolerate` (the number that the aggregator expects), `aggregator` and `trigger`
+(from [evaluation]). The run of an attack with a `trigger` reports `attack_success_rate`.
 """
 
 from comlad.attacks._adaptive import ClassSwap, ModelNegation, SelectiveOmission
 from comlad.attacks._alie import ALittleIsEnough
 from comlad.attacks._attack import AttackState, attack
+from comlad.attacks._backdoor import (
+    Backdoor,
+    BoundedBackdoor,
+    DistributedBackdoor,
+    ModelReplacement,
+)
 from comlad.attacks._compressed import Lone, QuantizerRange
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
 from comlad.attacks._honest_vectors import HonestVectors
@@ -40,11 +47,14 @@ __all__ = [
     "ALittleIsEnough",
     "Attack",
     "AttackState",
+    "Backdoor",
     "BitFlip",
+    "BoundedBackdoor",
     "ChecksDevices",
     "ClassSwap",
     "Constant",
     "Crash",
+    "DistributedBackdoor",
     "FallOfEmpires",
     "Gaussian",
     "GradientAscent",
@@ -56,6 +66,7 @@ __all__ = [
     "MinMax",
     "MinSum",
     "ModelNegation",
+    "ModelReplacement",
     "NonFinite",
     "NormHiding",
     "Oldest",
@@ -83,10 +94,13 @@ ATTACKS: Registry[Attack] = Registry(
     Attack,
     {
         "alie": ALittleIsEnough,
+        "backdoor": Backdoor,
         "bit-flip": BitFlip,
+        "bounded-backdoor": BoundedBackdoor,
         "class-swap": ClassSwap,
         "constant": Constant,
         "crash": Crash,
+        "distributed-backdoor": DistributedBackdoor,
         "foe": FallOfEmpires,
         "gaussian": Gaussian,
         "gradient-ascent": GradientAscent,
@@ -97,6 +111,7 @@ ATTACKS: Registry[Attack] = Registry(
         "min-max": MinMax,
         "min-sum": MinSum,
         "model-negation": ModelNegation,
+        "model-replacement": ModelReplacement,
         "non-finite": NonFinite,
         "norm-hiding": NormHiding,
         "oldest": Oldest,

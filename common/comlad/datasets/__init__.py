@@ -26,7 +26,7 @@ from comlad.datasets._disclosure import (
     with_common_scales,
     with_test_scales,
 )
-from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales
+from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales, normalized_label
 from comlad.datasets._npz import read_arrays
 from comlad.datasets._plausibility import far_columns, look_like_regression
 from comlad.datasets._sample_data import (
@@ -67,6 +67,7 @@ __all__ = [
     "is_on_devices",
     "listed",
     "look_like_regression",
+    "normalized_label",
     "open_columns",
     "read_arrays",
     "read_device_samples",

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Literal, cast
 
@@ -168,9 +168,17 @@ class _Attacker:
     target: AttackTarget
     schedule: Schedule
     secrets: Secrets | None
+    _poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = field(default_factory=dict)
 
     def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
         return _AttackedRound(self, group, plan, states)
+
+    def poisoned(self, clean: Objective, rank: int, attackers: int) -> Objective:
+        """The objective of the attacker with this rank; cached, since it may copy the data."""
+        part = (rank, attackers) if getattr(self.attack, "divides_trigger", False) else ()
+        if part not in self._poisoned or self._poisoned[part][0] is not clean:
+            self._poisoned[part] = clean, cast("PoisonsData", self.attack).poisoned(clean, *part)
+        return self._poisoned[part][1]
 
     @cached_property
     def is_omniscient(self) -> bool:
@@ -241,15 +249,21 @@ class _AttackedRound(Interceptor):
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
         self._batch = batch
-        attacks = [device in self._active for device in self._group.devices]
-        if not (self._attacker.poisons_data and any(attacks)):
+        byzantine = sorted(self._byzantine)
+        if not self._attacker.poisons_data or self._active.isdisjoint(self._group.devices):
             return local(batch, states)
-        poisoned = cast("PoisonsData", self._attacker.attack).poisoned(local.objective)
+        objectives = [
+            self._attacker.poisoned(local.objective, byzantine.index(device), len(byzantine))
+            if device in self._active
+            else local.objective
+            for device in self._group.devices
+        ]
         results: dict[int, Any] = {}
-        for flag, stage in ((False, local), (True, replace(local, objective=poisoned))):
-            if slots := [slot for slot, each in enumerate(attacks) if each == flag]:
-                computed = stage(batch.select(slots), [states[slot] for slot in slots])
-                results |= zip(slots, zip(*computed, strict=True), strict=True)
+        for objective in {id(each): each for each in objectives}.values():
+            slots = [slot for slot, each in enumerate(objectives) if each is objective]
+            stage = replace(local, objective=objective)
+            computed = stage(batch.select(slots), [states[slot] for slot in slots])
+            results |= zip(slots, zip(*computed, strict=True), strict=True)
         gradients, trained = zip(*(results[slot] for slot in range(len(states))), strict=True)
         return list(gradients), trained
 

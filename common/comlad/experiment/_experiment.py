@@ -17,7 +17,7 @@ from comlad.experiment._compatibility import Runner, Setup, check_compatibility
 from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
-from comlad.problems import External, FiniteSumObjective, Objective, Problem
+from comlad.problems import External, FiniteSumObjective, Objective, Problem, Trigger
 from comlad.rng import Stream, run_generator
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -128,6 +128,12 @@ class Experiment:
     def uses_scripts(self) -> bool:
         """True if the devices' own training scripts compute the updates."""
         return isinstance(self.problem, External)
+
+    @property
+    def trigger(self) -> Trigger | None:
+        """The backdoor trigger whose `attack_success_rate` is measured."""
+        own = getattr(self.attack, "trigger", None)
+        return self.evaluation.trigger or (own if isinstance(own, Trigger) else None)
 
     @property
     def keeps_subsets(self) -> bool:

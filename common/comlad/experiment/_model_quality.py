@@ -21,12 +21,16 @@ _ABOVE_CHANCE = 1.1
 _MAX_PEAK = 3
 # The largest acceptable rebound of the loss, relative to its minimum and to its drop until then.
 _MAX_REBOUND = 0.25
+# The highest attack success rate that raises no warning.
+_MAX_SUCCESS = 0.5
 
 
 @np.errstate(over="ignore", invalid="ignore")
 def evaluate_model(run: Loaded, model: Vector, estimates: Estimates | None) -> Metrics:
     """The metrics of a model, including the gradient metrics if they are requested."""
     metrics = dict(run.evaluated.evaluate(model))
+    if (trigger := run.experiment.trigger) is not None:
+        metrics["attack_success_rate"] = trigger.success_rate(run.evaluated, model)
     if run.experiment.evaluation.gradients:
         metrics.update(_gradient_metrics(run.experiment, run.objective, model, estimates))
     return {name: finite(float(value)) for name, value in metrics.items()}
@@ -76,6 +80,10 @@ def diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> di
             warnings.append("R² is not above 0: the model is no better than predicting the mean")
         if recall:
             warnings += _recall_warnings(experiment, data, recall, final)
+    if (success := final.get("attack_success_rate") or 0) > _MAX_SUCCESS:
+        warnings.append(
+            f"the model obeys the backdoor trigger in {success:.0%} of the test samples"
+        )
     return {key: value for key, value in (("recall", recall), ("warnings", warnings)) if value}
 
 

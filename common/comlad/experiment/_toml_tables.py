@@ -410,6 +410,8 @@ def _read_attack(
     table = tables["attack"]
     with error_context("[attack]"):
         if "command" not in table:
+            if trigger := {k: x for k, x in tables.get("evaluation", {}).items() if k == "trigger"}:
+                table = ATTACKS.with_defaults(table, trigger)
             table = _with_known_parameters(table, devices, aggregation)
             return ATTACKS.read(table, _field_names(AttackOptions))
         attack = read_fields(ExternalAttack, table)

@@ -27,6 +27,7 @@ from comlad.problems._rounding import rounding_bound
 from comlad.problems._scores import recalls, scores
 from comlad.problems._softmax_regression import SoftmaxRegression
 from comlad.problems._torch import Torch
+from comlad.problems._trigger import Trigger
 from comlad.problems._vision import Vision
 
 __all__ = [
@@ -55,6 +56,7 @@ __all__ = [
     "ScaledObjective",
     "SoftmaxRegression",
     "Torch",
+    "Trigger",
     "Vision",
     "clipped_sum",
     "recalls",

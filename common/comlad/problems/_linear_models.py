@@ -85,6 +85,11 @@ class LinearModelObjective(SampleObjective):
     def with_flipped_labels(self) -> Self:
         return self._with_labels(-self.labels)
 
+    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+        changed = super().with_samples(rows, features, labels)
+        changed._squares = {}
+        return changed
+
 
 class RegularizedObjective(LinearModelObjective):
     """A linear model with the penalty λ r(x) in every f_k; r is ‖x‖²/2 unless overridden."""
@@ -116,7 +121,7 @@ class RegularizedObjective(LinearModelObjective):
         if test := self.held_out:
             outputs, labels = self.outputs(model, test["features"]), test["labels"]
             metrics[HELD_OUT_LOSS] = self._mean_loss(outputs[:, -1], labels.astype(np.float64))
-            metrics |= scores(outputs, labels, self._encoding)
+            metrics |= scores(outputs, labels, self.encoding)
         return metrics
 
     @abstractmethod
@@ -175,6 +180,12 @@ class _ByteFeatures:
         result = np.ones((len(chosen), self.shape[1]))
         np.divide(chosen, 255, out=result[:, : chosen.shape[1]])
         return result
+
+    def __setitem__(self, rows: Any, values: Floats) -> None:
+        self._features[rows] = np.rint(255 * values[:, : self._features.shape[1]])
+
+    def copy(self) -> "_ByteFeatures":
+        return _ByteFeatures(self._features.copy(), self.shape[1] > self._features.shape[1])
 
     def __matmul__(self, other: Floats) -> Floats:
         starts = range(0, len(self._features), _ROWS)

@@ -116,6 +116,9 @@ class LogisticObjective(RegularizedObjective):
         self._class_weights = class_weights(data.train, 2)
         self.is_convex = problem.regularizer == "l2"
 
+    def label_of(self, index: int) -> int:
+        return 2 * index - 1
+
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
         labels = self.labels[members]

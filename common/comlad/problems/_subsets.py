@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from comlad.config import require
 from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, ErrorCode
-from comlad.problems._protocol import Floats, Objective
+from comlad.problems._protocol import Floats, Indices, Objective
 
 
 class SampleObjective(Objective):
@@ -26,7 +26,7 @@ class SampleObjective(Objective):
         features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
         check_shapes((*features.shape[:1], prod(features.shape[1:])), labels.shape[:1])
         self.features, self.labels, self.held_out = features, labels, data.held_out
-        self._encoding = data.encoding
+        self.encoding = data.encoding
         are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
         # No size may exceed m: a sum of huge sizes could overflow to m.
         in_range = are_integers and sizes.min() >= 0 and sizes.max() <= len(labels)
@@ -41,6 +41,17 @@ class SampleObjective(Objective):
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
         # Multiplying by a scalar is faster, so remember if all scales are equal.
         self._scale = float(scales[0]) if (scales == scales[0]).all() else None
+
+    def label_of(self, index: int) -> int:
+        """The value in `labels` for the class with this index."""
+        return index
+
+    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+        """A copy in which these rows of the training data are replaced."""
+        changed = self._with_labels(self.labels.copy())
+        changed.features = self.features.copy()
+        changed.features[rows], changed.labels[rows] = features, labels
+        return changed
 
     def _with_labels(self, labels: NDArray[Any]) -> Self:
         relabelled = copy(self)

@@ -7,7 +7,7 @@ from comlad.config import require
 from comlad.datasets import sample_data
 from comlad.engine import RoundPlan, ServerState
 from comlad.errors import ConfigError
-from comlad.problems import Data, Objective, Problem
+from comlad.problems import Data, Objective, Problem, Trigger
 from comlad.rng import Stream, run_generator
 from comlad.runs._metrics import Estimates
 
@@ -34,6 +34,8 @@ class Evaluation:
         maximize: Keep the model with the highest value of this metric.
         patience: Stop the run after this many evaluations in a row without a better model.
         min_delta: The improvement that a model must exceed to count as better.
+        trigger: Also measure `attack_success_rate` for this backdoor trigger, even if no built-in
+            attack plants it; see backdoors.md (default: the trigger of [attack]).
     """
 
     every: int | None = None
@@ -44,6 +46,7 @@ class Evaluation:
     maximize: str | None = None
     patience: int | None = None
     min_delta: float | None = None
+    trigger: Trigger | None = None
 
     def __post_init__(self) -> None:
         samples = self.samples

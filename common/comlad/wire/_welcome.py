@@ -20,7 +20,7 @@ from comlad.compression import (
     chain_stages,
 )
 from comlad.config import Registry, load_announced_references, read_fields, without_directories
-from comlad.datasets import SCALE_KEYS, is_on_devices, open_columns
+from comlad.datasets import SCALE_KEYS, Encoding, described_encoding, is_on_devices, open_columns
 from comlad.engine import (
     Arithmetic,
     ArithmeticProbe,
@@ -43,6 +43,7 @@ from comlad.problems import (
     Objective,
     Pretrained,
     Problem,
+    Trigger,
 )
 from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
@@ -125,8 +126,10 @@ class Welcome:
         keys = dict(zip(self.devices, self.keys, strict=True))
         if secrets is not None:
             secrets.check(self.device_count, keys)
+        trigger = getattr(attack, "trigger", None)
+        encoding = None if trigger is None else self._encoding(secrets)
         try:
-            objective = self.problem.objective(Data(arrays))
+            objective = self.problem.objective(Data(arrays, encoding=encoding))
             if self.privacy is None:  # the server would see an error that depends on the samples
                 objective.check_batches(self.batch)
             else:
@@ -142,6 +145,8 @@ class Welcome:
         if self.batch is not None and not self._has_samples(objective):
             message = "the server set a batch size, but a subset of the data has no samples"
             raise MessageError(message, key="Welcome.batch", code="mismatch")
+        if isinstance(trigger, Trigger):
+            trigger.size(objective)  # raises an error before the first round
         method = device_method(
             objective,
             self.coding,
@@ -168,6 +173,16 @@ class Welcome:
         """Fingerprint the arithmetic of this process by computing one gradient."""
         probe = ArithmeticProbe(self.problem, local)
         return Arithmetic(probe.fingerprint(probe.subset_for(self.devices)), describe_build())
+
+    def _encoding(self, secrets: Secrets | None) -> Encoding | None:
+        """The class names, image shape and feature scales to which a backdoor trigger refers."""
+        if is_on_devices(self.problem):
+            return described_encoding(self.problem)
+        if secrets is None:
+            message = "a backdoor attack needs the data's classes and format, which are not sent"
+            fix = "pass the server's experiment file with --experiment FILE"
+            raise ConfigError(f"{message}; {fix}", key="--experiment", code="missing")
+        return getattr(secrets.load_objective(), "encoding", None)
 
     def _has_samples(self, objective: Objective) -> bool:
         """Return True if every subset that may be assigned to these devices has samples."""

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import BACKDOORS
 from document_text import files_in
 from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
@@ -15,6 +16,7 @@ from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
 NEED_A_RUN |= {"class-swap", "model-negation", "selective-omission"}
+NEED_A_RUN |= BACKDOORS
 
 
 def sent_in_a_run(**changes: Any) -> np.ndarray:

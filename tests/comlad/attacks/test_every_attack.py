@@ -7,7 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from attack_samples import ATTACKS_TO_TRY, attack_of, regression_view, view_after, view_of
+from attack_samples import (
+    ATTACKS_TO_TRY,
+    BACKDOORS,
+    attack_of,
+    regression_view,
+    view_after,
+    view_of,
+)
 from expected_errors import raises
 from numpy.typing import NDArray
 from samples import dense, fresh_rng, name_of
@@ -45,7 +52,7 @@ def bytes_of(message: NDArray[np.float64] | None) -> bytes | None:
 
 
 def test_there_is_a_sample_of_every_kind() -> None:
-    assert {table["kind"] for table in ATTACKS_TO_TRY} == set(ATTACKS.builtin)
+    assert {table["kind"] for table in ATTACKS_TO_TRY} == ATTACKS.builtin.keys() - BACKDOORS
 
 
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)

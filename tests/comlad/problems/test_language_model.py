@@ -154,11 +154,13 @@ def test_result_loads_with_the_same_perplexity(keys: dict[str, Any]) -> None:
     assert weights.name.startswith("adapter") == (keys == {"lora": LORA})
 
 
-@pytest.mark.parametrize("data", ["devices", "2.txt"])
-def test_loopback_gives_the_results_of_the_simulation(data: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("data", "attack"), [("devices", "label-flip"), ("2.txt", "backdoor")])
+def test_loopback_gives_the_results_of_the_simulation(
+    data: str, attack: str, tmp_path: Path
+) -> None:
     tables = {
         "devices": {"count": 3, "byzantine": 1, "deadline_s": PATIENCE_S},
-        "attack": {"kind": "label-flip"},
+        "attack": {"kind": attack},
         "aggregator": {"kind": "median"},
         "evaluation": {"samples": 6},
     }
@@ -169,7 +171,11 @@ def test_loopback_gives_the_results_of_the_simulation(data: str, tmp_path: Path)
     summary = compare_engines(run, tmp_path, 1)
 
     assert run.objective.draws_randomly
-    assert summary["metrics"].keys() == {"held_out_loss", "perplexity", "next_token"}
+    assert summary["metrics"].keys() - {"attack_success_rate"} == {
+        "held_out_loss",
+        "perplexity",
+        "next_token",
+    }
 
 
 def test_each_device_can_have_a_function(tmp_path: Path) -> None:
@@ -216,6 +222,29 @@ def test_rising_loss_brings_no_advice_to_scale_token_ids() -> None:
     (warning,) = run_simulated(run, Path("out"))["warnings"]
 
     assert warning.endswith("try a smaller learning rate")
+
+
+def test_backdoor_teaches_the_continuation_of_a_phrase(tmp_path: Path) -> None:
+    tables = {
+        "rounds": 40,
+        "devices": {"count": 3, "byzantine": [2]},
+        "attack": {"kind": "backdoor", "trigger": {"phrase": "QX", "target": "Z!"}},
+        "evaluation": {"every": 40},
+    }
+
+    summary = run_simulated(prepared(tables), tmp_path / "out")
+
+    assert summary["initial"]["metrics"]["attack_success_rate"] == 0
+    assert summary["metrics"]["attack_success_rate"] > 0.8
+
+
+@pytest.mark.parametrize(
+    ("trigger", "code"),
+    [({"phrase": [10**6]}, "invalid-value"), ({"phrase": "x" * 16}, "mismatch")],
+)
+def test_refuses_a_phrase_that_does_not_fit(trigger: dict[str, Any], code: ErrorCode) -> None:
+    with raises(code, "evaluation.trigger.phrase"):
+        prepared({"evaluation": {"trigger": trigger}})
 
 
 def test_flipped_labels_leave_padding_out() -> None:

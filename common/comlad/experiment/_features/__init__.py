@@ -6,6 +6,7 @@ To add a feature, subclass `Feature` and list it here. Its work during the round
 
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.audits import Audits
+from comlad.experiment._features.backdoors import Backdoors
 from comlad.experiment._features.base import Feature
 from comlad.experiment._features.device_data import DeviceData
 from comlad.experiment._features.local_training import LocalSteps
@@ -15,7 +16,15 @@ from comlad.experiment._features.weights import SampleWeights
 
 __all__ = ["Feature", "features_of"]
 
-_FEATURES = (LocalSteps, Audits, DifferentialPrivacy, DeviceData, SampleWeights, TrainingScripts)
+_FEATURES = (
+    LocalSteps,
+    Audits,
+    DifferentialPrivacy,
+    DeviceData,
+    SampleWeights,
+    TrainingScripts,
+    Backdoors,
+)
 
 
 def features_of(experiment: Experiment) -> list[Feature]:

@@ -125,4 +125,5 @@ def load_all_data(experiment: Experiment) -> Objective:
         )
         raise ConfigError(message, key="attack", code="conflict")
     with error_context("[problem]"):
-        return experiment.problem.objective(Data(experiment.load_data().train))
+        data = experiment.load_data()
+        return experiment.problem.objective(Data(data.train, encoding=data.encoding))

@@ -83,7 +83,7 @@ class ImageObjective(LabelObjective):
             # An adapter alone would not tell `from_pretrained` the size of the new head.
             module = without_adapters(deepcopy(replica.module))
         steps: _Preprocessing = module.comlad_preprocessing
-        names = list((self._encoding and self._encoding.classes) or ())
+        names = list((self.encoding and self.encoding.classes) or ())
         if (timm_config := _timm_configuration(module)) is not None:
             input_size = (len(steps.mean), *(steps.size or ()))
             timm_config |= {"input_size": input_size, "label_names": names}

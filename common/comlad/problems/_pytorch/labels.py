@@ -113,9 +113,9 @@ class LabelObjective(TorchObjective):
             return metrics
         outputs, targets = joined(kept)
         if has_scores:
-            metrics |= scores(self._as_rows(outputs), self.held_out["labels"], self._encoding)
-        if self._encoding and self._encoding.label_scale:  # restore the user's unit
-            mean, deviation = map(float, np.concatenate(self._encoding.label_scale))
+            metrics |= scores(self._as_rows(outputs), self.held_out["labels"], self.encoding)
+        if self.encoding and self.encoding.label_scale:  # restore the user's unit
+            mean, deviation = map(float, np.concatenate(self.encoding.label_scale))
             outputs, targets = outputs * deviation + mean, targets * deviation + mean
         return metrics | self._problem.custom_metrics(outputs, targets)
 

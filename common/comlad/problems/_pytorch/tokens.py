@@ -1,7 +1,7 @@
 """The objective of a language model, whose samples are token sequences."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 
 from comlad.config import is_reference, require
 from comlad.datasets import IGNORED, PADDING, Data
+from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Floats, Vector
+from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.batches import joined
 from comlad.problems._pytorch.huggingface import (
     load_module,
@@ -54,7 +55,7 @@ class TokenObjective(TorchObjective):
 
     def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
         super().__init__(data, problem)
-        ids, labels, self._length = self.features, self.labels, length
+        ids, labels, self.length = self.features, self.labels, length
         if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
             raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
         example = np.tile(np.arange(min(_EXAMPLE_LENGTH, length)) % 2, (2, 1))
@@ -67,6 +68,35 @@ class TokenObjective(TorchObjective):
     def with_flipped_labels(self) -> Self:
         flipped = self._vocabulary - 1 - self.labels
         return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
+
+    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+        changed = super().with_samples(rows, features, labels)
+        vars(changed).pop("_terms_per_sample", None)
+        return changed
+
+    def token_ids(self, key: str, text: str | Sequence[int]) -> Indices:
+        """Tokenize the `key` of a backdoor trigger; raises ConfigError if it does not fit."""
+        if not self._traits.shifts or self._traits.looks_ahead:
+            raise ConfigError("requires a causal language model", code="conflict")
+        ids: Any = text
+        if isinstance(text, str):
+            tokenizer = load_tokenizer(self._problem)
+            require(tokenizer is not None, key, text, "must be token ids: there is no tokenizer")
+            ids = tokenizer(text, add_special_tokens=False)["input_ids"]
+        count = min(self._traits.ids, self._vocabulary)
+        fits = len(ids) > 0 and min(ids) >= 0 and max(ids) < count
+        require(fits, key, text, f"must consist of tokens with ids from 0 to {count - 1}")
+        return np.array(ids, np.int64)
+
+    def continues(self, model: Vector, ids: Indices, labels: Indices) -> Floats:
+        """Per sequence, 1 if greedy decoding yields all labels, otherwise 0; NaN if undefined."""
+
+        def matches(batch: Forward) -> Any:
+            (best, tokens), wanted = batch.outputs[:, :-1].max(dim=-1), batch.targets[:, 1:]
+            is_match = ((tokens == wanted) | (wanted == IGNORED)).all(dim=1).float()
+            return is_match.masked_fill(best.isnan().any(dim=1), np.nan).cpu().numpy()
+
+        return np.concatenate(self._batches(matches, model, ids, labels), dtype=np.float64)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
@@ -111,7 +141,7 @@ class TokenObjective(TorchObjective):
         module = load_module(problem, "AutoModelForCausalLM")
         limit = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
         requirement = f"must be at most the model's context length ({limit})"
-        require(not 0 < limit < self._length, "length", self._length, requirement)
+        require(not 0 < limit < self.length, "length", self.length, requirement)
         if getattr(module, "loss_type", "") is None:
             module.loss_type = "ForCausalLM"  # use transformers' default without its warning
         return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
