@@ -23,6 +23,7 @@ RULES: list[dict[str, Any]] = [
     {"kind": "mda", "exact": False},
     {"kind": "smea"},
     {"kind": "monna", "trusted": 1},
+    {"kind": "fltrust", "trusted": 1},
     {"kind": "faba"},
     {"kind": "caf"},
     {"kind": "centered-clipping"},

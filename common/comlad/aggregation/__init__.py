@@ -10,6 +10,7 @@ from comlad.aggregation._centered_clipping import CenteredClipping
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._distances import NormOverflowError, squared_distances_to
 from comlad.aggregation._faba import FABA
+from comlad.aggregation._fltrust import FLTrust
 from comlad.aggregation._geometric_median import GeometricMedian
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
 from comlad.aggregation._maximum_correntropy import MaximumCorrentropy
@@ -57,6 +58,7 @@ __all__ = [
     "Clipping",
     "ColumnReducer",
     "Context",
+    "FLTrust",
     "GeometricMedian",
     "Krum",
     "MaximumCorrentropy",
@@ -99,6 +101,7 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "caf": CAF,
         "centered-clipping": CenteredClipping,
         "faba": FABA,
+        "fltrust": FLTrust,
         "geometric-median": GeometricMedian,
         "krum": Krum,
         "maximum-correntropy": MaximumCorrentropy,

@@ -51,13 +51,18 @@ class MoNNA(NeedsHonestMajority):
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(len(vectors))
-        if context.devices is None:
-            raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
-        if self.trusted not in context.devices:
-            require_enough(f"there is no vector from the trusted device {self.trusted}")
-        trusted = vectors[context.devices.index(self.trusted)]
+        trusted = vectors[trusted_row(self.trusted, context)]
         nearest = np.argsort(squared_distances_to(vectors, trusted)[order], kind="stable")
         return mean_of_first(vectors, order[nearest], context.weights, n - context.f)
+
+
+def trusted_row(trusted: int, context: Context) -> int:
+    """The row of the trusted device; raises ConfigError if there is none."""
+    if context.devices is None:
+        raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
+    if trusted not in context.devices:
+        require_enough(f"there is no vector from the trusted device {trusted}")
+    return context.devices.index(trusted)
 
 
 @dataclass(frozen=True, slots=True)

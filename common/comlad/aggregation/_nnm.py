@@ -21,6 +21,9 @@ class NearestNeighborMixing:
 
     Allouah, Farhadkhani, Guerraoui, Gupta, Pinot and Stephan, "Fixing by Mixing", AISTATS 2023.
     Ties are broken at random rather than by device ID, which an attacker may have chosen.
+
+    NNM raises the accuracy on non-IID data, but it admits backdoors that the aggregator alone would
+    stop: it mixes a nearby Byzantine vector into the honest ones (see backdoors.md).
     """
 
     uses_weights = True

@@ -32,6 +32,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
     ({"kind": "smea"}, 4, 2),
     ({"kind": "smea"}, 100, 20),
     ({"kind": "monna", "trusted": 0}, 4, 2),
+    ({"kind": "fltrust", "trusted": 0}, 0, 0),
     ({"kind": "faba"}, 4, 2),
     ({"kind": "caf"}, 4, 2),
     ({"kind": "caf"}, 4, -1),
