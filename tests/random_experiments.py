@@ -122,6 +122,7 @@ AGGREGATORS: dict[str, Table] = {
     "multi-krum": {"neighbors": ["n-f-1"], "select": [2]},
     "mda": {"exact": [False]},
     "monna": {"trusted!": [0]},
+    "fltrust": {"trusted!": [0]},
     "norm-thresholding": {"beta": [0.3]},
     "trimmed-mean": {"trim": [1, 0.25]},
 }
@@ -136,6 +137,8 @@ ATTACKS: dict[str, Table] = {
     **{kind: {} for kind in ("min-max", "min-sum", "norm-hiding", "opt-alie", "opt-ipm", "zero")},
     **{kind: {} for kind in ("partial-corruption", "quantizer-range")},
     "alie": {"z": [1.5]},
+    **{kind: {} for kind in ("backdoor", "bounded-backdoor", "distributed-backdoor")},
+    **{kind: {} for kind in ("model-replacement", "opt-backdoor")},
     "bit-flip": {"rate": [0.3]},
     "crash": {"since": [3]},
     "gaussian": {"relative": [False]},

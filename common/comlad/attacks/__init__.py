@@ -13,6 +13,7 @@ from comlad.attacks._backdoor import (
     BoundedBackdoor,
     DistributedBackdoor,
     ModelReplacement,
+    OptimalBackdoor,
 )
 from comlad.attacks._compressed import Lone, QuantizerRange
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
@@ -71,6 +72,7 @@ __all__ = [
     "NormHiding",
     "Oldest",
     "OptimalALittleIsEnough",
+    "OptimalBackdoor",
     "OptimalInnerProductManipulation",
     "PartialCorruption",
     "PoisonsData",
@@ -116,6 +118,7 @@ ATTACKS: Registry[Attack] = Registry(
         "norm-hiding": NormHiding,
         "oldest": Oldest,
         "opt-alie": OptimalALittleIsEnough,
+        "opt-backdoor": OptimalBackdoor,
         "opt-ipm": OptimalInnerProductManipulation,
         "partial-corruption": PartialCorruption,
         "quantizer-range": QuantizerRange,

@@ -114,5 +114,5 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
             f"[compressor] keep = {first.keep}: on average {n * density:.2g} of {n} devices send "
             f"each coordinate, so {kind} discards {1 - share:.0%} of the coordinates as outliers; "
             'increase keep, set compressor.index = "common", or set aggregator.before = '
-            '[{ kind = "nnm" }]'
+            '[{ kind = "nnm" }], which weakens the defense against backdoors'
         )

@@ -1,5 +1,6 @@
 """Backdoor attacks in a run, compared with gradients of samples that are poisoned by hand."""
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -7,6 +8,7 @@ import numpy as np
 import pytest
 from cluster import PATIENCE_S
 from expected_errors import raises
+from numpy.testing import assert_allclose
 from parity import compare_engines, run_simulated
 from samples import first_plan, payloads_for
 
@@ -46,10 +48,10 @@ def gradient(run: Prepared, subset: int, pixels: list[int]) -> Any:
     ("attack", "factor", "parts"),
     [
         ({"kind": "backdoor"}, 1, [CORNER, CORNER]),
-        ({"kind": "backdoor", "since": 1}, 1, [[], []]),
+        ({"kind": "backdoor", "schedule": {"first": 1}}, 1, [[], []]),
         ({"kind": "model-replacement"}, 6 / 2, [CORNER, CORNER]),
         ({"kind": "model-replacement", "boost": 5}, 5, [CORNER, CORNER]),
-        ({"kind": "model-replacement", "since": 1}, 1, [[], []]),
+        ({"kind": "model-replacement", "schedule": {"first": 1}}, 1, [[], []]),
         ({"kind": "distributed-backdoor", "boost": 2}, 2, [[0, 1], [8, 9]]),
     ],
 )
@@ -74,13 +76,26 @@ def test_bounded_update_has_the_poisoned_direction_and_the_bound(keys: dict[str,
     np.testing.assert_allclose(sent(run)[1], poisoned * norm / np.linalg.norm(poisoned))
 
 
-def test_attackers_are_honest_from_until_on(tmp_path: Path) -> None:
-    digests = [
-        run_simulated(prepared({"kind": "backdoor", **keys}), tmp_path)["model_sha256"]
-        for keys in ({}, {"until": 3}, {"until": 2})
-    ]
+def test_optimal_backdoor_adds_exactly_the_poisoned_gradient_to_the_mean() -> None:
+    run = prepared({"kind": "opt-backdoor", "fraction": 0.5})
 
-    assert digests[0] == digests[1] != digests[2]
+    vectors = sent(run)
+
+    push = (gradient(run, 1, CORNER) + gradient(run, 4, CORNER)) / 2
+    assert_allclose(vectors.mean(axis=0), vectors[[0, 2, 3, 5]].mean(axis=0) + push, atol=1e-12)
+
+
+def test_optimal_backdoor_passes_a_filter_that_stops_model_replacement(tmp_path: Path) -> None:
+    tables: Any = {"rounds": 30, "aggregator": {"kind": "multi-krum"}, "evaluation": {"every": 30}}
+    tables["devices"] = {"count": 7, "byzantine": [1, 4]}
+
+    static, adaptive = (
+        run_simulated(prepared({"kind": kind}, **tables), tmp_path)["metrics"]
+        for kind in ("model-replacement", "opt-backdoor")
+    )
+
+    assert static["attack_success_rate"] < 0.1
+    assert adaptive["attack_success_rate"] > 0.9
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -113,8 +128,9 @@ def test_attack_and_evaluation_have_one_trigger() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("data", ["wine", "devices"])
+@pytest.mark.parametrize(
+    ("kind", "data"), [*product(KINDS, ["wine", "devices"]), ("opt-backdoor", "wine")]
+)
 def test_networked_run_equals_the_simulation(kind: str, data: str, tmp_path: Path) -> None:
     trigger = {"columns": ["alcohol", "hue"], "value": [16, 2], "target": 2}
     run = prepared(
@@ -138,9 +154,7 @@ def test_networked_run_equals_the_simulation(kind: str, data: str, tmp_path: Pat
     assert 0 <= compare_engines(run, tmp_path, 1)["metrics"]["attack_success_rate"] <= 1
 
 
-@pytest.mark.parametrize(
-    ("key", "value"), [("fraction", 0), ("fraction", 1.1), ("until", 0), ("boost", -1.0)]
-)
+@pytest.mark.parametrize(("key", "value"), [("fraction", 0), ("fraction", 1.1), ("boost", -1.0)])
 def test_refuses_invalid_parameters(key: str, value: float) -> None:
     with raises("invalid-value", f"attack.{key}"):
         prepared({"kind": "model-replacement", key: value})
