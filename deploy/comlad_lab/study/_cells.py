@@ -101,6 +101,7 @@ class Cells:
 
     def is_percent(self, value: str) -> bool:
         is_fraction = len(self.values) == 1 or value.removeprefix(SITE_PREFIX) in ACCURACIES
+        is_fraction |= value == "attack_success_rate"
         return self.options.percent and is_fraction and self.target is None
 
     def largest_is_best(self, column: str) -> bool:

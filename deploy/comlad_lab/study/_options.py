@@ -15,7 +15,8 @@ class TableOptions:
 
     Args:
         value: A column of results.csv, or a function of a run as "./FILE.py:FUNCTION". A list
-            gives one column per value (default: accuracy if available, otherwise loss).
+            gives one column per value (default: accuracy if available, otherwise loss; and a second
+            table for attack_success_rate).
         rows: The row axis (default: the first axis).
         columns: The column axis (default: the second axis).
         worst: An axis over which each cell takes the worst value, typically the attacks.
@@ -31,7 +32,8 @@ class TableOptions:
         form: "points" plots means and errors instead of curves (default: a table, plus a heat map
             if there is a column axis).
         error: The number after ±.
-        percent: Show the value in percent; if there are several, only the accuracy.
+        percent: Show the value in percent; if there are several, only the accuracy and the
+            attack success rate.
         digits: The number of decimals (default: chosen from the errors).
     """
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._file import require_known
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import to_json
 from comlad_lab.study._tuning import Choices
 from comlad_lab.study._workers import Job
@@ -32,6 +34,7 @@ _TABLE_FIGURES = {
     "points": (plots.draw_points, "Ticks: individual seeds."),
     "time": (round_times.draw_times, "Colors: the parts of a mean round."),
 }
+_SUCCESS = "attack_success_rate"
 
 
 class Report:
@@ -43,7 +46,7 @@ class Report:
         self._choices = None if results.tuning is None else Choices(results.tuning)
         # The cells of each table, and the name of its figure (empty if it has none).
         self._tables: dict[Cells, str] = {}
-        for number, options in enumerate(results.study.tables, 1):
+        for number, options in enumerate(_with_success_rates(results), 1):
             cells, suffix = Cells(results, options), "" if number == 1 else f"-{number}"
             is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
             name = "points" if options.form == "points" else "heatmap" if is_grid else ""
@@ -227,6 +230,19 @@ class Report:
         across = next(iter(self._tables)).across
         axes = list(self.results.study.axes)
         return across or (axes[0] if len(axes) > 1 else None)
+
+
+def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
+    """The study's tables; the accuracy hides a backdoor, so a default table gets a companion."""
+    measured = [_SUCCESS in run.metrics for run in results.finished]
+    if any(_SUCCESS in str(table.value) for table in results.study.tables):
+        measured = []
+    for table in results.study.tables:
+        yield table
+        is_complete = all(measured) or not (table.worst or table.mean)
+        if table.value is None and table.target is None and any(measured) and is_complete:
+            title = "Attack success rate (lower is better)"
+            yield replace(table, value=_SUCCESS, title=title, best=None)
 
 
 def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:

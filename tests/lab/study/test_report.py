@@ -290,3 +290,14 @@ def test_ends_with_an_error_if_every_run_failed(
         run_study(path, Changes(["step.learning_rate=1e200"]), RunOptions(jobs=1), out=tmp_path)
 
     assert "Failed runs" in (tmp_path / "rules.md").read_text()
+
+
+def test_adds_the_attack_success_rate_to_a_default_table(tmp_path: Path) -> None:
+    def attacked(rule: str, load: str, seed: int) -> RunResult:
+        success = {"attack_success_rate": [0, 0.9 if rule == "mean" else 0.1]}
+        return result(accuracy=[0, 0.8], **(success if load == "d = 1" else {}))
+
+    rows = Report(made_up(study_of(tmp_path, AXES), attacked)).cell_rows()
+
+    best = [row for row in rows if row["value"] == "attack success rate" and row["is_best"]]
+    assert [(row["rule"], row["load"], row["mean"]) for row in best] == [("median", "d = 1", 0.1)]

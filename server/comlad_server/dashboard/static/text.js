@@ -44,7 +44,7 @@ function duration(seconds) {
   return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
 }
 
-const isShare = (metric) => metric.endsWith('accuracy');
+const isShare = (metric) => /(accuracy|success_rate)$/.test(metric);
 const metricText = (name, value) =>
   (isShare(name) && hasValue(value) ? percent(value) : number(value));
 const metricName = (name) => name[0].toUpperCase() + name.slice(1).replaceAll('_', ' ');
