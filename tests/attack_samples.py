@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from samples import draws, fresh_rng
 
-from comlad.attacks import ATTACKS, Attack, Backdoor, HonestVectors, StatefulAttack, View
+from comlad.attacks import ATTACKS, Attack, HonestVectors, StatefulAttack, View
 from comlad.coding import Cyclic
 from comlad.compression import Compressor, Identity, Payload
 from comlad.problems import LinearRegression, Objective
@@ -27,7 +27,7 @@ __all__ = [
 TRIMMED_MEAN = {"kind": "trimmed-mean", "trim": 1, "before": [{"kind": "nnm"}]}
 
 # These need samples with classes, so they have their own tests.
-BACKDOORS = {kind for kind, cls in ATTACKS.builtin.items() if issubclass(cls, Backdoor)}
+BACKDOORS = {kind for kind, cls in ATTACKS.builtin.items() if hasattr(cls, "trigger")}
 
 ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sign-flip"},

@@ -138,7 +138,7 @@ ATTACKS: dict[str, Table] = {
     **{kind: {} for kind in ("partial-corruption", "quantizer-range")},
     "alie": {"z": [1.5]},
     **{kind: {} for kind in ("backdoor", "bounded-backdoor", "distributed-backdoor")},
-    **{kind: {} for kind in ("model-replacement", "opt-backdoor")},
+    **{kind: {} for kind in ("model-replacement", "opt-backdoor", "tolerance-backdoor")},
     "bit-flip": {"rate": [0.3]},
     "crash": {"since": [3]},
     "gaussian": {"relative": [False]},

@@ -10,6 +10,7 @@ from expected_errors import raises
 from loopback import loopback_server, run_on_loopback
 from parity import run_simulated
 
+from comlad.audit import Verifier
 from comlad.engine import Arithmetic
 from comlad.experiment import Prepared, prepare, read_experiment, run_warnings
 from comlad.wire import Welcome
@@ -112,6 +113,23 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     assert any(
         "can shift every coordinate" in each for each in run_warnings(experiment(**MLP | LISTED))
     )
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_exact_audits_stop_a_backdoor_within_the_tolerance(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exact: bool
+) -> None:
+    if not is_exact:
+        monkeypatch.setattr("comlad.audit._auditor.Verifier", lambda method, _: Verifier(method))
+    attack = {"kind": "tolerance-backdoor", "trigger": {"pixels": [0, 32, 39]}}
+    # This ε is as small for float64 as the default is for float32.
+    step = {"kind": "adam", "learning_rate": 0.1, "epsilon": 1e-17}
+
+    summary = run_simulated(experiment(rounds=70, attack=attack, step=step), tmp_path)
+
+    assert caught(summary) == [2] * is_exact
+    assert summary["accuracy"] > 0.9
+    assert summary["metrics"]["attack_success_rate"] == pytest.approx(1 - is_exact, abs=0.1)
 
 
 def test_refuses_to_list_a_device_that_does_not_exist() -> None:

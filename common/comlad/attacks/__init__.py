@@ -40,6 +40,7 @@ from comlad.attacks._reversed import (
 )
 from comlad.attacks._schedule import Schedule
 from comlad.attacks._shift import Shift
+from comlad.attacks._tolerance import ToleranceBackdoor
 from comlad.attacks._wrong_data import LabelFlip, PartialCorruption, WrongTask
 from comlad.config import Registry
 
@@ -85,6 +86,7 @@ __all__ = [
     "SignFlip",
     "StatefulAttack",
     "Straggler",
+    "ToleranceBackdoor",
     "View",
     "WrongTask",
     "Zero",
@@ -127,6 +129,7 @@ ATTACKS: Registry[Attack] = Registry(
         "shift": Shift,
         "sign-flip": SignFlip,
         "straggler": Straggler,
+        "tolerance-backdoor": ToleranceBackdoor,
         "wrong-task": WrongTask,
         "zero": Zero,
     },

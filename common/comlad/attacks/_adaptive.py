@@ -84,7 +84,7 @@ class ModelNegation(_NormBounded):
         return view.state or view.honest_vectors.cached(self, lambda: self._train(view))
 
     def _train(self, view: View) -> StateVectors:
-        objective, model, rate = _without_local_steps(view.full_objective), view.model, 1.0
+        objective, model, rate = without_local_steps(view.full_objective), view.model, 1.0
         gradient = _mean_gradient(objective, model, view)
         for _ in range(self.steps):
             following = _mean_gradient(objective, model - rate * gradient, view)
@@ -107,7 +107,7 @@ class ClassSwap(_NormBounded):
     """
 
     def __call__(self, view: View) -> Vector | Payload:
-        swapped = LabelFlip().poisoned(_without_local_steps(view.full_objective))
+        swapped = LabelFlip().poisoned(without_local_steps(view.full_objective))
         return self._message(view, _mean_gradient(swapped, view.model, view))
 
 
@@ -132,7 +132,7 @@ class SelectiveOmission:
         require(bool(self.classes), "classes", [], "must name at least one class")
 
     def __call__(self, view: View) -> Vector | None:
-        data: Any = _without_local_steps(view.objective)
+        data: Any = without_local_steps(view.objective)
         labels = view.subsets
         if hasattr(data, "labels"):
             by_subset = np.split(data.labels, np.cumsum(data.sizes)[:-1])
@@ -140,7 +140,8 @@ class SelectiveOmission:
         return None if np.isin(labels, self.classes).mean() >= 0.5 else view.honest
 
 
-def _without_local_steps(objective: Objective) -> Objective:
+def without_local_steps(objective: Objective) -> Objective:
+    """The problem's own objective, even if the view's objective returns local updates."""
     return getattr(objective, "base", objective)
 
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import BACKDOORS
 from expected_errors import raises
 from samples import first_plan, small
 
@@ -123,8 +124,9 @@ def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
 
 @pytest.mark.parametrize("kind", ATTACKS.builtin)
 def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
-    honest = small(attack={"kind": "sign-flip", "factor": 1})
-    scheduled = small(attack={"kind": kind, "schedule": {"first": 3}})
+    changes = {"problem": {"kind": "softmax-regression"}} if kind in BACKDOORS else {}
+    honest = small(attack={"kind": "sign-flip", "factor": 1}, **changes)
+    scheduled = small(attack={"kind": kind, "schedule": {"first": 3}}, **changes)
 
     assert final_model(scheduled) == final_model(honest)
 
