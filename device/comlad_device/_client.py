@@ -330,7 +330,8 @@ class Client:
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
         claims = claims._replace(adds_noise=isinstance(group.method.local, NoisyGradients))
         if welcome.downlink_bits is not None:
-            self._model = self._model or ModelCopy(welcome, group.method.local.objective)
+            own = self.script.initial if self.script else None
+            self._model = self._model or ModelCopy(welcome, group.method.local.objective, own)
             claims = claims._replace(model_id=self._model.id)
         await stream.write([encode_ready(*claims)])
         ids = write_ids(welcome.devices)

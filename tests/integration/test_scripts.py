@@ -151,6 +151,22 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) -> None:
+    preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 4, "bits": 4}
+    tables, sizes, errors = experiment(preset=preset, rounds=1), [], []
+
+    for weights in (np.zeros(8), np.arange(8.0)):  # the script's own, and the solution
+        comlad.save_initial(new_model() | {"w": weights}, "initial.safetensors")
+        assert run(tables, engine, "--overwrite").returncode == 0
+        sizes.append(summary_in(Path(engine))["bytes"]["down"]["payload"])
+        errors.append(read_rounds(Path(engine))[0]["sites"]["mse"])
+
+    assert sizes[1] - sizes[0] == 3 * 9 * 8  # devices, parameters, bytes
+    assert errors[1] == pytest.approx(1)  # only the bias is wrong
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("attack", [{"kind": "sign-flip", "factor": -10.0}, {"kind": "ipm"}])
 def test_withstands_an_attacker_with_a_robust_aggregator(attack: dict[str, Any]) -> None:
     problem = {"evaluate": f"{SCRIPT}:evaluate"}

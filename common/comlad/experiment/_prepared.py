@@ -20,7 +20,7 @@ from comlad.experiment._loaded import Loaded
 from comlad.experiment._model_quality import evaluate_model
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
-from comlad.method import Method
+from comlad.method import Method, ScriptUpdate
 from comlad.network import Fleet
 from comlad.problems import Arrays, ScaledObjective
 from comlad.rng import Stream, run_generator
@@ -60,7 +60,10 @@ class Prepared(Loaded):
 
     @property
     def shares_initial_model(self) -> bool:
-        return self.experiment.start_from is None and not self.experiment.uses_scripts
+        if not isinstance(stage := self.method.local, ScriptUpdate):
+            return self.experiment.start_from is None
+        own = [script.initial for script in stage.scripts.values()]  # empty on a real server
+        return bool(own) and all(x is not None and (x == self.initial_model()).all() for x in own)
 
     @cached_property
     def fleet(self) -> Fleet | None:

@@ -32,7 +32,13 @@ class ScriptResult(NamedTuple):
 
 
 class Script(Protocol):
-    """A training script that runs concurrently with the caller."""
+    """A training script that runs concurrently with the caller.
+
+    Attributes:
+        initial: The weights with which it has joined, shape (Q,); None after its first round.
+    """
+
+    initial: Vector | None
 
     def start(self, round: int, plan_id: int, model: Vector, buffers: Vector) -> None:
         """Let the script train from this model, unless it has just done so for the same plan."""

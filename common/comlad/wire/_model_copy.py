@@ -30,13 +30,16 @@ class ModelMismatchError(MessageError):
 class ModelCopy:
     """The model w of a device process in a run with [downlink] bits. It survives reconnects.
 
-    If Welcome has the seed of x_0, the device computes x_0 itself from `objective`.
+    If Welcome has the seed of x_0, the device computes x_0 itself from `objective`. Otherwise it
+    begins with `own`, the weights of its training script, which save a download if they equal x_0.
     """
 
-    def __init__(self, welcome: Welcome, objective: Objective) -> None:
+    def __init__(
+        self, welcome: Welcome, objective: Objective, own: NDArray[Any] | None = None
+    ) -> None:
         self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
         self._compressor, self._dimension = welcome.compressor, welcome.dimension
-        self._sent: SentModel | None = None
+        self._sent = None if own is None else SentModel.first(own)
         if welcome.initial_key:
             # A custom `initial` may need the server's data. In that case the server sends x_0.
             with suppress(Exception):

@@ -4,7 +4,7 @@ Each message is a JSON object with an "event", followed by any vectors. The conv
 
     script   join      the arguments of `comlad.join`
     device   welcome   the layout of the model, and the facts about the run
-    script   ready     the model matches the layout
+    script   ready     the model matches the layout; its own weights
     device   round     the model and the buffers               (these two repeat)
     script   reply     metrics; the change of the model and the new buffers, unless skipped
     device   final     the final model and buffers

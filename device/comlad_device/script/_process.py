@@ -58,6 +58,7 @@ class ScriptProcess:
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False
         self._kill = getattr(os, "killpg", os.kill) if "start_new_session" in options else os.kill
+        self.initial: Array | None = None
         if command:
             environment = {**os.environ, **variables, INVITATION: invitation}
             try:
@@ -84,11 +85,12 @@ class ScriptProcess:
             self._welcome = fields
             ids = {"device": device, "device_count": stage.device_count}
             self._send("welcome", **fields, **ids, rounds=rounds, seed=seed)
-            self._expect()
+            (self.initial,) = self._expect().vectors
         elif fields != self._welcome:
             raise ScriptError("the server now trains a different model; start the script again")
 
     def start(self, round: int, plan_id: int, model: Array, buffers: Array) -> None:
+        self.initial = None
         if self._task != (round, plan_id):
             self._task, self._result = (round, plan_id), None
             self._send("round", model, buffers, number=round)

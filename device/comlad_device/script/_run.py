@@ -102,7 +102,8 @@ class Run:
             tensors.check(self._layout)
             for warning in _layout_warnings(tensors, self._layout):
                 logger.warning("comlad: device %d: %s", self.device, warning)
-            self._send("ready")
+            weights = np.zeros(total_size(self._layout.parameters), self._layout.dtype)
+            self._send("ready", tensors.read_into(self._layout.parameters, weights))
         except BaseException as error:
             self._close(error)
             raise
