@@ -17,18 +17,19 @@ TESTS ?= tests
 BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
-.PHONY: help demo cluster-demo test long-test torch-test timm-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
-  audits audit-trials bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean \
+.PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
+  audits audit-trials bench flower-bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean \
   constraints coverage dist hooks proto-baseline reference
 
 help:
 	@echo "make demo    compare four defences against three Byzantine devices"
 	@echo "make cluster-demo  run Com-LAD in containers: a server, ten devices and a report (needs Docker)"
 	@echo "make cluster-demo DATA=own  run five hospitals with local data in containers (needs Docker)"
-	@echo "make test    run all tests except the next six groups"
+	@echo "make test    run all tests except the next seven groups"
 	@echo "make long-test     tests with many processes, many rounds or npm (several minutes)"
 	@echo "make torch-test    neural network tests (installs PyTorch, transformers and peft)"
 	@echo "make timm-test     timm model tests (installs several GB into $(VENV)-timm)"
+	@echo "make examples-test run the scripts in examples/ (installs MONAI, Lightning and Opacus)"
 	@echo "make flower-test   Flower strategy tests (installs Flower into $(VENV)-flower)"
 	@echo "make nvflare-test  NVFlare aggregator tests (installs NVFlare into $(VENV)-flower)"
 	@echo "make cluster-test  Compose and Kubernetes tests (several minutes, needs Docker)"
@@ -52,6 +53,7 @@ help:
 	@echo "make reproduction  write docs/reproduction: half an hour"
 	@echo "make bandwidth     write docs/bandwidth: half an hour, needs Linux"
 	@echo "make bench   write docs/speed.md: ten minutes, installs PyTorch"
+	@echo "make flower-bench  compare time and bytes with Flower: ten minutes, installs Flower"
 	@echo "make proto   generate the protobuf code"
 	@echo "make format  format the sources"
 
@@ -76,6 +78,10 @@ torch-test: $(VENV)/.torch
 # timm needs torchvision, which requires a matching PyTorch build.
 timm-test: $(VENV)-timm/.installed
 	$(VENV)-timm/bin/pytest -m timm tests/comlad/problems/test_vision.py
+
+examples-test: $(VENV)/.torch
+	$(BIN)/python $(INSTALL) --group examples
+	$(BIN)/pytest -m examples tests/examples
 
 # Flower's dependencies conflict with the versions in .venv.
 flower-test: $(VENV)-flower/.installed
@@ -133,6 +139,10 @@ dist: $(VENV)/.python
 # Run this on an idle machine.
 bench: $(VENV)/.bench
 	$(BIN)/python -m bench --out docs/speed.md
+
+flower-bench: $(VENV)-flower/.installed
+	$(VENV)-flower/bin/python -m pip install --quiet scikit-learn
+	$(VENV)-flower/bin/python -m bench.flower
 
 # A broken link fails the build. griffe finds the library in PYTHONPATH, without importing it.
 docs: $(VENV)/.lab $(VENV)-docs/.installed
