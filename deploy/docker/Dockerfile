@@ -4,7 +4,8 @@
 #
 # EXTRAS=lab,torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu selects
 # its small CPU-only build. EXTRAS=lab,models also adds transformers and peft. A read-only container
-# needs the model in a mounted directory, or HF_HOME on a volume.
+# needs the model in a mounted directory, or HF_HOME on a volume. PACKAGES="monai lightning" adds the
+# packages that a training script imports.
 #
 # constraints.txt pins the installed packages, except PyTorch and its own dependencies.
 #
@@ -43,6 +44,8 @@ RUN python3 -m venv /opt/build && python3 -m venv --without-pip /opt/comlad \
  && find . -type f '(' -name '*.pyi' -o -name '*.pyx' -o -name '*.pxd' -o -name '*.h' \
       -o -name '*.hpp' -o -name '*.c' -o -name '*.a' ')' -delete \
  && { /opt/comlad/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash . || true; }
+ARG PACKAGES
+RUN [ -z "$PACKAGES" ] || /opt/build/bin/python -m pip --python /opt/comlad install --quiet $PACKAGES
 COPY pyproject.toml ./
 COPY README.md LICENSE ./
 COPY proto proto

@@ -2,13 +2,17 @@
 
 import json
 import os
+import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster import SMALL, summary_in, wait_until, write_experiment_file
+
+from comlad_deploy.compose import write_compose
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
 
@@ -135,6 +139,31 @@ def test_hospitals_train_on_data_of_their_own(demo: Path, tmp_path: Path) -> Non
     assert "| device 3 alone |" in output
     assert (tmp_path / "comparison" / "curves.png").exists()
     assert remaining_objects() == []
+
+
+def test_containers_run_a_training_script(tmp_path: Path) -> None:
+    example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
+    subprocess.run([sys.executable, "initial.py"], cwd=example, check=True)
+    with (example / "train.py").open("a") as script:
+        script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
+    write_compose(5, False, example / "compose.yaml")
+    file = "--file", example / "compose.yaml"
+    settings = {"ROUNDS": "20", "BYZANTINE": "4", "DEVICE_MEMORY": "512m", "PACKAGES": "humanize"}
+    settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": "comlad:test-script"}
+
+    try:
+        compose(*file, "build", "keys", **settings)
+        output = compose(*file, "up", "--no-build", **settings)
+        form = "{{.RestartCount}} {{.State.ExitCode}}"
+        ends = {inspect(name, form) for name in ("server", "report", "device-0", "device-4")}
+    finally:
+        compose(*file, "down", "--volumes", **settings)
+
+    summary = summary_in(example / "out" / "run")
+    assert ends == {"0 0"}, output
+    assert (summary["rounds"], summary["transport"]) == (20, "mtls")
+    assert summary["sites"]["metrics"]["accuracy"] > 0.9
+    assert (example / "out" / "run" / "model.safetensors").exists()
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ import yaml
 from command_lines import commands_in, options_of, unknown_options
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
-SCRIPTS = sorted((DEPLOY / "docker" / "bin").iterdir())
+# cluster-script starts none of our programs.
+SCRIPTS = sorted(x for x in (DEPLOY / "docker" / "bin").iterdir() if x.name != "cluster-script")
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)

@@ -158,9 +158,32 @@ def programs(tmp_path: Path) -> Path:
     """A directory with programs that print their arguments."""
     for name in ("comlad-device", "comlad-byzantine"):
         program = tmp_path / name
-        program.write_text('#!/bin/sh\necho "$(basename "$0")" "$@"\n')
+        program.write_text('#!/bin/sh\nprintf "%s\\n" "$(basename "$0")" "$@"\n')
         program.chmod(0o755)
     return tmp_path
+
+
+def device_command(device: str, byzantine: str, programs: Path, experiment: str) -> list[str]:
+    """The command that cluster-device starts for one of ten devices."""
+    (programs / "experiment.toml").write_text(experiment)
+    script = (SCRIPTS / "cluster-device").read_text("utf-8").replace("/experiment/", "")
+    settings = {
+        "BYZANTINE": byzantine,
+        "ATTACK": "sign-flip",
+        "ATTACK_PARAMETERS": "factor=-2.0 other=1",
+        "PATH": f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    command = ["sh", "-c", script, "", device, "10"]
+    return subprocess.check_output(command, cwd=programs, env=settings, text=True).splitlines()
+
+
+@pytest.mark.parametrize("byzantine", ["", "3"])
+def test_passes_on_the_words_of_a_training_script(byzantine: str, programs: Path) -> None:
+    script = ["python", "my train.py", "--name=it's $HOME *", ""]
+
+    words = device_command("3", byzantine, programs, f"devices.command = {json.dumps(script)}")
+
+    assert words[words.index("--") + 1 :] == ["cluster-script", "/experiment", *script]
 
 
 @pytest.mark.parametrize(
@@ -176,23 +199,10 @@ def programs(tmp_path: Path) -> Path:
 def test_starts_byzantine_devices_with_the_attack(
     device: str, byzantine: str, program: str, programs: Path
 ) -> None:
-    settings = {
-        "BYZANTINE": byzantine,
-        "ATTACK": "sign-flip",
-        "ATTACK_PARAMETERS": "factor=-2.0 other=1",
-    }
+    called, *words = device_command(device, byzantine, programs, "rounds = 1")
 
-    done = subprocess.run(
-        [SCRIPTS / "cluster-device", device, "10"],
-        env={**os.environ, **settings, "PATH": f"{programs}:{os.environ['PATH']}"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-
-    called, *words = done.stdout.split()
     attack = ["--set", "factor=-2.0", "--set", "other=1", "--attack", "sign-flip"]
-    experiment = ["--experiment", "/experiment/experiment.toml", "--set", "devices.count=10"]
+    experiment = ["--experiment", "experiment.toml", "--set", "devices.count=10"]
     assert called == program
     assert words[:4] == ["--server", "server:5757", "--device", device]
     assert words[words.index("--code") + 1] == "/experiment"

@@ -343,6 +343,32 @@ def test_copies_files_and_gives_honest_devices_only_the_code(tmp_path: Path) -> 
     assert PODS["comlad-devices"]["spec"]["volumes"][0]["configMap"]["name"] == code["name"]
 
 
+def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path) -> None:
+    for name in ("train.py", "options.yaml", "labels.json", "initial.safetensors"):
+        (tmp_path / name).touch()
+    (file := tmp_path / "experiment.toml").write_text(
+        'rounds = 1\npreset = "fedavg"\nattack = { kind = "sign-flip" }\n'
+        'problem = { kind = "external", initial = "initial.safetensors" }\n'
+        "devices = { count = 3, byzantine = 1 }"
+    )
+    command = ['devices.command=["/bin/sh", "train.py", "--config", "options.yaml", "."]']
+    experiment = sized_experiment(file, None, None, command)
+
+    objects = objects_of(Deployment(experiment, data="{device}", files=[tmp_path / "labels.json"]))
+
+    _, code = objects["Kustomization", ""]["configMapGenerator"]
+    assert code["files"] == ["files/labels.json", "files/options.yaml", "files/train.py"]
+    for name in IDS:
+        kubernetes_validate.validate(objects["Job", name], "1.29", strict=True)
+        step, program = containers(objects["Job", name]["spec"]["template"])
+        options, _, script = " ".join(program["args"]).partition(" -- ")
+        assert script == "cluster-script /etc/comlad /bin/sh ./train.py --config ./options.yaml ."
+        assert "--data" not in options
+        assert "cp -R /data/${device}" in step["args"][0]
+    with raises("missing", "devices.command"):
+        Deployment(sized_experiment(file, None, None))
+
+
 def test_no_program_mounts_the_data_of_other_devices() -> None:
     own = ['problem={kind="softmax-regression", data="devices", test="/data/t.csv"}', "coding={}"]
     experiment = sized_experiment(None, 4, 1, own)

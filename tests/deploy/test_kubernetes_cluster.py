@@ -7,6 +7,7 @@ cluster is touched.
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -28,7 +29,7 @@ pytestmark = [
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
-BUILD, RUN, RESULTS, CORRECT, ANOTHER, OWN_DATA = code_blocks(PAGE, "sh")
+BUILD, RUN, RESULTS, CORRECT, ANOTHER, OWN_DATA, SCRIPT = code_blocks(PAGE, "sh")
 ESTIMATOR = """\
 from dataclasses import dataclass
 from comlad.estimators import Plain
@@ -43,7 +44,7 @@ def run(script: str, directory: Path) -> str:
     script = script.replace(
         "comlad kubernetes", "comlad kubernetes --image comlad:test --namespace comlad"
     )
-    script = re.sub(r"(-n|namespace) (comlad|sites)\b", rf"\1 \2-test-{os.getpid()}", script)
+    script = re.sub(r"(-n|namespace) (comlad|sites|script)\b", rf"\1 \2-test-{os.getpid()}", script)
     # The scheduler may take five minutes to return to a pod whose volume was not yet bound.
     script = script.replace("--timeout=1h", "--timeout=7m")
     done = subprocess.run(
@@ -65,7 +66,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     options += " --build-arg PIP_EXTRA_INDEX_URL --build-arg PIP_TRUSTED_HOST"
     run(f"{re.sub(r'comlad:[0-9.]+', options, BUILD)}$KUBERNETES_LOAD comlad:test", ROOT)
     yield tmp_path_factory.mktemp("kubernetes")
-    for name in ("comlad", "sites"):
+    for name in ("comlad", "sites", "script"):
         run(f"kubectl delete namespace {name} --ignore-not-found --wait=false", ROOT)
 
 
@@ -122,6 +123,14 @@ def test_devices_get_python_files_and_their_own_data(directory: Path) -> None:
 
     assert results(directory, "sites")["accuracy"] > 0.9
     assert run("kubectl -n sites exec comlad-server-0 -- ls /data", directory) == "held-out.csv\n"
+
+
+def test_pods_run_a_training_script(directory: Path) -> None:
+    example = shutil.copytree(ROOT / "examples" / "scikit-learn", directory / "example")
+
+    run(SCRIPT, example)
+
+    assert results(example, "script")["sites"]["metrics"]["accuracy"] > 0.9
 
 
 def test_the_keys_of_a_thousand_devices_are_accepted(directory: Path, tmp_path: Path) -> None:

@@ -47,11 +47,17 @@ class Deployment:
         self.experiment.check_compatibility("kubernetes")
         if self.experiment.network is not None:
             logger.warning("the manifests omit [network]; use comlad run to emulate its links")
-        if not is_on_devices(self.experiment.problem):
-            if self.data is not None:
-                message = '--data requires an experiment with [problem] data = "devices"'
-                raise ConfigError(message, key="--data", code="conflict")
-        elif "{device}" not in self.data_entry:
+        has_script, needs_data = (
+            self.experiment.uses_scripts,
+            is_on_devices(self.experiment.problem),
+        )
+        if has_script and self.experiment.devices.command is None:
+            message = 'the pods need a script; set devices.command = ["python", "train.py"]'
+            raise ConfigError(message, key="devices.command", code="missing")
+        if self.data is not None and not (needs_data or has_script):
+            message = '--data requires [problem] data = "devices" or a training script'
+            raise ConfigError(message, key="--data", code="conflict")
+        if (needs_data or self.data is not None) and "{device}" not in self.data_entry:
             message = (
                 "the first component of the --data path must contain {device}, as in "
                 "'device-{device}.csv' or 'site-{device}/samples.csv'"
@@ -83,13 +89,12 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     honest, byzantine = ([device for (device,) in each] for each in groups)
     jobs = {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids}
-    is_network = isinstance(experiment.problem, NeuralNetwork)
-    paths = [f"files/{name}" for name in sorted(files.copied)]
+    is_network = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
     values: Values = {
         "namespace": json.dumps(deployment.namespace),
         "image": json.dumps(deployment.image or f"comlad:{version('comlad')}"),
-        "files": json.dumps(paths),
-        "code": json.dumps([path for path in paths if path.endswith(".py")]),
+        "files": json.dumps([f"files/{name}" for name in sorted(files.copied)]),
+        "code": json.dumps([f"files/{name}" for name in sorted(files.code)]),
         "secrets": [f"devices comlad-{name} {_words(ids)}" for name, ids in jobs.items()],
         # Importing PyTorch alone takes 216 MiB.
         "server_request": "1Gi" if is_network else "256Mi",
@@ -120,7 +125,8 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
     init_mounts, own_data = [], []
     if deployment.data is not None:
         own = {"name": "own", "mountPath": "/own"}
-        options.append(f"--data=/own/{deployment.data}")
+        if not files.command:  # a script reads its data itself
+            options.append(f"--data=/own/{deployment.data}")
         if deployment.experiment.privacy is not None and not attacks:
             options.append("--simulate-privacy")
         mounts.append({**own, "readOnly": True})
@@ -128,6 +134,8 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
         init_mounts = [own, {"name": "data", "mountPath": VOLUME, "readOnly": True}]
         parts = f"{VOLUME}/{deployment.data_entry}".split("{device}")
         own_data = ["${device}".join(map(shlex.quote, parts))]
+    if files.command:
+        options += ["--", "cluster-script", "/etc/comlad", *files.command]
     return {
         "job": f"comlad-{name}",
         "program": "comlad-byzantine" if attacks else "comlad-device",

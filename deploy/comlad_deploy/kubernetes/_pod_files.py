@@ -1,5 +1,6 @@
 """Resize an experiment for a cluster, and collect the files that its pods need."""
 
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -46,15 +47,24 @@ class PodFiles:
     Attributes:
         copied: The contents of each file in the ConfigMap, including experiment.toml, by name.
         on_volume: The paths of the files on the data volume, relative to `VOLUME`.
+        command: The command of the training script; empty if there is none.
+        code: The names of the files that honest devices get: Python files and the script's files.
     """
 
     def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
         self.copied: dict[str, bytes] = {}
         self.on_volume: set[str] = set()
-        tables = self._relocated(write_experiment(replace(experiment, network=None)))
-        self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
-        for path in extra:
-            self._copy(path)
+        devices = replace(experiment.devices, command=None, directory=None)
+        tables = write_experiment(replace(experiment, network=None, devices=devices))
+        self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
+        self.command = list(experiment.devices.command or ())
+        added = [self._copy(path) for path in extra]
+        for position, word in enumerate(self.command):
+            path = Path(experiment.devices.directory or "", word)
+            if not os.path.isabs(word) and os.path.isfile(path):  # otherwise it is in the image
+                self.command[position] = self._copy(path)
+        of_script = {*added, *self.command} if self.command else set()
+        self.code = {x for x in self.copied if x.endswith(".py") or f"./{x}" in of_script}
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""

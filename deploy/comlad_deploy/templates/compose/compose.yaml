@@ -10,7 +10,7 @@
 #
 # docker-compose 1.29 also works. .env sets the Byzantine devices, their attack and a few other
 # options; experiment.toml defines the rest of the experiment. Containers can read the other files
-# in this directory, such as data and Python files. `up` resumes an interrupted run.
+# in this directory, such as data and a training script. `up` resumes an interrupted run.
 @data_notes
 
 x-comlad: &comlad
@@ -43,6 +43,7 @@ services:
       args:
         - PYTHON_IMAGE=${PYTHON_IMAGE:-python:3.12-slim}
         - EXTRAS=${EXTRAS:-lab}
+        - PACKAGES=${PACKAGES-}
         - PIP_INDEX_URL
         - PIP_EXTRA_INDEX_URL
         - PIP_TRUSTED_HOST
