@@ -16,6 +16,7 @@ from comlad.problems import LinearRegression, Objective
 
 __all__ = [
     "ATTACKS_TO_TRY",
+    "BACKDOORS",
     "GivenGradients",
     "attack_of",
     "regression_view",
@@ -24,6 +25,9 @@ __all__ = [
 ]
 
 TRIMMED_MEAN = {"kind": "trimmed-mean", "trim": 1, "before": [{"kind": "nnm"}]}
+
+# These need samples with classes, so they have their own tests.
+BACKDOORS = {kind for kind, cls in ATTACKS.builtin.items() if hasattr(cls, "trigger")}
 
 ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sign-flip"},

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import BACKDOORS
 from example_copies import EXAMPLES
 from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
@@ -14,6 +15,7 @@ from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
 NEED_A_RUN |= {"class-swap", "model-negation", "selective-omission"}
+NEED_A_RUN |= BACKDOORS
 
 
 def sent_in_a_run(**changes: Any) -> np.ndarray:
