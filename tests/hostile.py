@@ -18,6 +18,7 @@ from contextlib import ExitStack, suppress
 from http2 import PREFACE, Connection, framed
 
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._control import PROTOCOL
 
 __all__ = ["KINDS", "Target"]
 
@@ -28,7 +29,7 @@ _TLS_HELLO = bytes.fromhex("160301020001000000030300")  # the first bytes of one
 
 def _join(device: int) -> bytes:
     return framed(
-        pb.TrainRequest(join=pb.Join(device_ids=[device], protocol=2)).SerializeToString()
+        pb.TrainRequest(join=pb.Join(device_ids=[device], protocol=PROTOCOL)).SerializeToString()
     )
 
 

@@ -52,8 +52,7 @@ def main(arguments: list[str] | None = None) -> None:
         "--report",
         action="store_true",
         help="hold out part of --data (20%% unless the experiment sets held_out), and send the "
-        "server the sample counts and the held-out metrics; by default, only updates and "
-        "rounded column statistics are sent",
+        "server the sample counts and the held-out metrics",
     )
     text = "download the final model, and save it in this directory as the server does"
     parser.add_argument("--save", type=Path, metavar="DIR", help=text)

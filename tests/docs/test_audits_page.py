@@ -1,14 +1,11 @@
 """The commands of docs/guides/audits.md do what it says."""
 
 import shlex
-import tomllib
 from pathlib import Path
 
 import pytest
 from document_text import code_blocks, files_in
 
-from comlad.audit import Audit
-from comlad.config import write_fields
 from comlad_lab.cli import main
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/audits.md").read_text("utf-8")
@@ -27,7 +24,3 @@ def test_the_run_catches_three_devices(
     printed = capsys.readouterr().out
     assert code_blocks(PAGE, "text")[0] in printed
     assert printed.count("confirmed: ") == 3
-
-
-def test_has_every_key_with_its_default() -> None:
-    assert tomllib.loads(code_blocks(PAGE, "toml")[0])["audit"] == write_fields(Audit(2, 0))

@@ -29,14 +29,12 @@ def test_are_collected_with_all_files_to_which_they_link(tmp_path: Path) -> None
 
     collected = tmp_path / "site" / "pages"
     start = (collected / "index.md").read_text("utf-8")
-    hosts = (collected / "multi-host.md").read_text("utf-8")
-    assert "](tutorial/first-run.md)" in start
-    assert "](files/deploy/systemd.md)" in hosts
+    hosts = (collected / "guides/multi-host.md").read_text("utf-8")
+    assert "](tutorials/quickstart.md)" in start
+    assert "](../files/deploy/systemd.md)" in hosts
     assert "[Service]" in (collected / "files/deploy/systemd/comlad-server.service.md").read_text()
-    assert "--replay" in (collected / "commands.md").read_text("utf-8")
-    assert (collected / "demo.png").read_bytes() == (
-        pages.ROOT / "docs/results/demo.png"
-    ).read_bytes()
+    assert "--replay" in (collected / "reference/commands.md").read_text("utf-8")
+    assert (collected / "concepts/overview.svg").is_file()
 
 
 def test_a_link_to_a_missing_file_is_refused() -> None:
@@ -76,4 +74,4 @@ def test_links_from_the_readme_and_the_navigation_lead_to_every_page(tmp_path: P
     shown = {*re.findall(r'"([\w/-]+\.md)"', (tmp_path / "zensical.toml").read_text("utf-8"))}
     written = {page.removeprefix("docs/") for page in WRITTEN if page != "README.md"}
     assert shown <= collected
-    assert {page for page in written if "/" not in page or "tutorial" in page} <= shown
+    assert {page for page in written if page.count("/") < 2} <= shown

@@ -11,7 +11,7 @@ import pytest
 from cluster import free_address, summary_in
 from command_lines import commands_in
 from document_text import code_blocks, files_in, read_page
-from example_copies import EXAMPLES, copy_examples, run_script
+from example_copies import copy_examples, run_script
 from parity import run_simulated
 
 from comlad.errors import ConfigError
@@ -27,6 +27,7 @@ PATHS += [
     "docs/guides/measure-bandwidth.md",
     "docs/guides/emulate-links.md",
     "docs/guides/studies.md",
+    "docs/guides/resume.md",
 ]
 PAGES = {path: read_page(path) for path in PATHS}
 COMMANDS = [
@@ -108,15 +109,8 @@ def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
     assert " | ".join(study.axes["attack"]) in PAGES["docs/tutorials/compare-defenses.md"]
 
 
-def test_readme_and_tutorial_have_the_same_experiment(tmp_path: Path) -> None:
-    (tmp_path / "digits.toml").write_text(files_in(PAGES["README.md"])["digits.toml"])
-
-    example = read_experiment_file(EXAMPLES / "digits" / "digits.toml")
-    assert read_experiment_file(tmp_path / "digits.toml") == example
-
-
 @pytest.mark.long
-def test_make_demo_trains_four_defences(tmp_path: Path) -> None:
+def test_make_demo_trains_five_defenses(tmp_path: Path) -> None:
     done = subprocess.run(
         ["make", "--silent", "demo", f"OUT={tmp_path}", "ROUNDS=15"],
         cwd=ROOT,
@@ -128,8 +122,8 @@ def test_make_demo_trains_four_defences(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     runs = json.loads((tmp_path / "results.json").read_text())["runs"]
     accuracies = [run["metrics"]["accuracy"][-1] for run in runs]
-    assert len(accuracies) == 4
-    assert accuracies[3] > accuracies[2] > max(accuracies[:2])
+    assert len(accuracies) == 5
+    assert accuracies[4] > accuracies[2] > max(accuracies[:2])
     dense = 4 * 650 * 10 * 15  # float32
     assert all(0 < run["bytes"]["up"]["tcp"] / dense < 0.6 for run in runs)
     assert "Com-LAD" in done.stdout
@@ -146,4 +140,4 @@ def test_have_no_other_command() -> None:
         *("comlad", "comlad-server", "comlad-device", "comlad-byzantine"),
     }
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}
-    assert makes == {"make demo", "make test"}
+    assert makes == {"make demo", "make test", "make cluster-demo"}

@@ -4,10 +4,30 @@ from collections import Counter
 from math import inf, nan
 
 import pytest
-from bench.audits import rounds_to_exclude_all
+from numpy.random import Generator
 from samples import fresh_rng
 
 from comlad.audit import Audit, Draw, expected_rounds
+
+
+def rounds_to_exclude_all(
+    devices: int, byzantine: int, share: float, rng: Generator, distance: float | None = None
+) -> int:
+    """Simulate the server's audit sampling, assuming that every audited attack is detected.
+
+    Args:
+        share: The probability that a Byzantine device attacks in a round.
+        distance: An attack's distance from the aggregate, where honest updates have distance 1.
+            None samples uniformly.
+    """
+    table, rounds = Audit(1, closing=0, by_distance=0.0 if distance is None else 0.5), 0
+    while byzantine:
+        rounds += 1
+        if attacks := rng.binomial(byzantine, share):  # the attackers have the lowest IDs
+            distances = dict(enumerate([distance or 0.0] * attacks + [1.0] * (devices - attacks)))
+            if Draw(table, 1, rng).devices(distances, distances)[0] < attacks:
+                devices, byzantine = devices - 1, byzantine - 1
+    return rounds
 
 
 def shares(table: Audit, distances: dict[int, float], rounds_left: int = 99) -> list[float]:

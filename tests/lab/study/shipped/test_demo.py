@@ -9,12 +9,13 @@ from comlad_lab.cli import main
 from comlad_lab.study.shipped.demo import demo
 
 PNG = b"\x89PNG"
-METHODS = ["mean", "trimmed mean", "NNM + trimmed mean", "Com-LAD: NNM + trimmed mean, load 3"]
+METHODS = ["mean", "trimmed mean", "NNM + trimmed mean", "NNM + trimmed mean, worker momentum"]
+METHODS += ["Com-LAD: NNM + trimmed mean, load 3"]
 
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_compares_four_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compares_five_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     main(["demo", "--rounds", "3", "--out", str(tmp_path)])
 
     text = capsys.readouterr().out

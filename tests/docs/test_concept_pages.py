@@ -1,0 +1,51 @@
+"""The settings in the concept and reference pages are valid, and have the stated defaults."""
+
+import re
+import tomllib
+from typing import Any
+
+import pytest
+from document_text import code_blocks, read_page
+
+from comlad.experiment import prepare, read_experiment, write_experiment
+from comlad.session import simulate
+
+COMPRESSION = read_page("docs/concepts/compression.md")
+ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
+EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
+
+
+def written(**tables: Any) -> dict[str, Any]:
+    return write_experiment(read_experiment(PRESET | {"problem": {"kind": "quadratic"}} | tables))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        EXPERIMENT,
+        EXPERIMENT | ESTIMATOR | {"coding": {"load": 1}},
+        pytest.param(PRESET, marks=pytest.mark.torch),
+        pytest.param(PRESET | LOCAL, marks=pytest.mark.torch),
+    ],
+    ids=["reference", "estimator", "preset", "local"],
+)
+def test_experiments_lower_the_loss(tables: dict[str, Any]) -> None:
+    if tables["problem"]["kind"] == "torch":
+        pytest.importorskip("torch")
+    prepared = prepare(read_experiment(tables | {"rounds": 8}))
+
+    first, *_, last = (prepared.objective.loss(state.model) for state, _ in simulate(prepared))
+
+    assert last < first
+
+
+@pytest.mark.parametrize(
+    ("column", "kind"), [*enumerate(["robust-low-bandwidth", "sparseloco", "diloco"])]
+)
+def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
+    rows = re.findall(r"(?m)^\| `(\[step\] \w+|bits)` \|([\d. |]+)", COMPRESSION)
+    step = {key.split()[-1]: float(cells.split("|")[column]) for key, cells in rows}
+    preset = {"kind": kind, "bits": int(step.pop("bits"))}
+
+    assert step.keys() == {"learning_rate", "momentum"}
+    assert written(preset=preset, step=step) == written(preset=kind)
