@@ -23,7 +23,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 help:
 	@echo "make demo    compare five defenses against three Byzantine devices"
-	@echo "make cluster-demo  run Com-LAD in containers: a server, ten devices and a report (needs Docker)"
+	@echo "make cluster-demo  run the demo's Com-LAD in containers: a server and ten devices (needs Docker)"
 	@echo "make cluster-demo DATA=own  run five hospitals with local data in containers (needs Docker)"
 	@echo "make test    run all tests except the next seven groups"
 	@echo "make long-test     tests with many processes, many rounds or npm (several minutes)"

@@ -80,5 +80,9 @@ if [[ ${DATA-} = own ]]; then
   echo "Accuracy on the server's held-out samples, for each honest hospital alone and for joint training:"
   cat "$OUT/comparison/table.md"
   echo
+elif [[ -e $OUT/comparison/table.md ]]; then
+  echo "The same experiment with other defenses, each run in one process (one seed):"
+  cat "$OUT/comparison/table.md"
+  echo
 fi
 echo "cluster-demo: an in-process run gives the same model; the dashboard is in $OUT/page.html"

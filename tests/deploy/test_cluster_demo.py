@@ -20,7 +20,6 @@ ROOT = Path(__file__).parent.parent.parent
 SETTINGS = {
     "COMPOSE_PROJECT_NAME": f"comlad-test-{os.getpid()}",
     "COMLAD_IMAGE": "comlad:test",
-    "ROUNDS": "400",
     "PAGE_PORT": "0",
 }
 
@@ -85,9 +84,9 @@ def report(demo: Path) -> dict[str, Any]:
     return result
 
 
-def test_trains_with_eight_honest_and_two_byzantine_containers(report: dict[str, Any]) -> None:
-    assert report["rounds"] == 400
-    assert report["configured_byzantine"] == [8, 9]
+def test_trains_with_seven_honest_and_three_byzantine_containers(report: dict[str, Any]) -> None:
+    assert report["rounds"] == 300
+    assert report["configured_byzantine"] == [0, 4, 6]
     assert [device["device"] for device in report["by_device"]] == list(range(10))
     assert report["transport"] == "mtls"
     assert report["accuracy"] > 0.9
@@ -99,6 +98,15 @@ def test_gives_the_model_of_an_in_process_run(demo: Path, report: dict[str, Any]
 
     assert report["replay"]["equal"]
     assert summary["model_sha256"] == in_process(demo)
+
+
+def test_compares_the_result_with_four_baselines(demo: Path, report: dict[str, Any]) -> None:
+    runs = json.loads((demo / "comparison" / "results.json").read_text())["runs"]
+
+    mean, _, _, _, cluster = (run["metrics"]["accuracy"][-1] for run in runs)
+
+    assert mean < 0.9 < cluster
+    assert cluster == report["accuracy"] or any(each["missing"] for each in report["by_device"])
 
 
 def test_counts_every_layer_of_every_container(report: dict[str, Any]) -> None:

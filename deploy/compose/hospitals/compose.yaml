@@ -32,7 +32,7 @@ x-device: &device
   restart: on-failure:5
   mem_limit: ${DEVICE_MEMORY:-128m}
   environment: &attack
-    BYZANTINE: ${BYZANTINE-8,9}
+    BYZANTINE: ${BYZANTINE-0,4,6}
     ATTACK: ${ATTACK:-sign-flip}
     ATTACK_PARAMETERS: ${ATTACK_PARAMETERS-}
 
@@ -94,7 +94,7 @@ services:
     stop_grace_period: 30s
     environment:
       <<: *attack
-      ROUNDS: ${ROUNDS:-1500}
+      ROUNDS: ${ROUNDS:-300}
       TABLE: ${TABLE:-5}
       METRICS: metrics:9464
       PAGE: page:8080
@@ -138,7 +138,7 @@ services:
       - data-device-4:/data/device-4:ro
     environment:
       <<: *attack
-      ROUNDS: ${ROUNDS:-1500}
+      ROUNDS: ${ROUNDS:-300}
 
   prometheus:
     <<: *comlad

@@ -28,7 +28,7 @@ x-device: &device
   restart: on-failure:5
   mem_limit: ${DEVICE_MEMORY:-128m}
   environment: &attack
-    BYZANTINE: ${BYZANTINE-8,9}
+    BYZANTINE: ${BYZANTINE-0,4,6}
     ATTACK: ${ATTACK:-sign-flip}
     ATTACK_PARAMETERS: ${ATTACK_PARAMETERS-}
 
@@ -70,7 +70,7 @@ services:
     stop_grace_period: 30s
     environment:
       <<: *attack
-      ROUNDS: ${ROUNDS:-1500}
+      ROUNDS: ${ROUNDS:-300}
       TABLE: ${TABLE:-5}
       METRICS: metrics:9464
       PAGE: page:8080
@@ -109,7 +109,7 @@ services:
       - data-@data_owner:/data/@data_owner:ro
     environment:@if_data
       <<: *attack@if_data
-      ROUNDS: ${ROUNDS:-1500}@if_data
+      ROUNDS: ${ROUNDS:-300}@if_data
 
   prometheus:
     <<: *comlad
