@@ -85,6 +85,12 @@ def _metrics(status: RunStatus) -> Iterator[Metric]:
         for layer, count in counts.items():
             layers.add_metric([layer, direction], count)
     yield layers
+    text = "Message bytes of one device, without those that the devices of a process share."
+    own = CounterMetricFamily("comlad_device_bytes", text, labels=["device", "direction"])
+    for device in status.devices:
+        for direction, counts in device.bytes.items():
+            own.add_metric([str(device.device), direction], counts.get("message", 0))
+    yield own
     yield _labelled(CounterMetricFamily, "comlad_faults", "Faults by kind.", "kind", status.faults)
     if status.audited:
         text = "Updates recomputed by audits."
