@@ -1,6 +1,6 @@
 """Events of a run, for the log, the live status and stdout.
 
-An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names and fields.
+An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names.
 """
 
 import json

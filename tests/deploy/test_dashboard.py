@@ -1,4 +1,4 @@
-"""The Grafana dashboard and the queries of docs/guides/monitoring.md use only metrics that exist."""
+"""The Grafana dashboard and the queries of docs/guides/monitoring.md use existing metrics."""
 
 import json
 import re
@@ -16,7 +16,7 @@ METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))
 DRAWN = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
 PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
-TABLE = PAGE.partition("| query | result |")[2].partition("\n\n")[0]
+TABLE = PAGE.partition("| Query | Result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
 # The labels that Prometheus adds to each sample.
 ADDED = {"instance", "job"}
@@ -38,6 +38,7 @@ def selected(query: str) -> list[tuple[str, set[str]]]:
 def test_queries_select_metrics_and_labels_that_exist(
     query: str, labels: dict[str, set[str]]
 ) -> None:
+    assert DOCUMENTED
     assert selected(query)
     for name, by in selected(query):
         assert by <= labels[name], name

@@ -1,4 +1,4 @@
-"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make cluster-test`. Takes some minutes.
+"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make cluster-test`.
 
 KUBERNETES_LOAD is the command that copies an image from Docker into that cluster. Without it no
 cluster is touched.
@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.timeout(1500),
     pytest.mark.skipif(
         not os.environ.get("KUBERNETES_LOAD"),
-        reason="NOT TESTED: Kubernetes. Needs a cluster and KUBERNETES_LOAD: docs/guides/kubernetes.md",
+        reason="NOT TESTED: Kubernetes. Needs a cluster and KUBERNETES_LOAD",
     ),
 ]
 

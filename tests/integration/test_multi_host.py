@@ -16,7 +16,7 @@ PAGE = (ROOT / "docs/guides/multi-host.md").read_text("utf-8")
 # The steps from bare hosts to a result; other commands are bash blocks.
 STEPS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 HOSTS = ["server", "host-a", "host-b"]
-PLACES = [*HOSTS, "home", *HOSTS, "home", "home", "one machine"]
+PLACES = ["one machine", *HOSTS, "home", *HOSTS, "home", "home", "home"]
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def hosts(tmp_path: Path) -> Path:
 @pytest.mark.long
 def test_the_steps_give_a_result(hosts: Path) -> None:
     port = int(free_address().rpartition(":")[2])
-    *keys, server, host_a, host_b, watch, result = zip(PLACES[:-1], STEPS[:-1], strict=True)
+    _, *keys, server, host_a, host_b, watch, result, revoke = zip(PLACES, STEPS, strict=True)
 
     for step in keys:
         with follow(hosts, *step, port) as process:
@@ -44,28 +44,29 @@ def test_the_steps_give_a_result(hosts: Path) -> None:
             complete(process)
     with follow(hosts, *result, port) as process:
         output = complete(process)
+    with follow(hosts, *revoke, port) as process:
+        complete(process)
 
     summary = summary_in(hosts / "home" / "out")
     assert summary["transport"] == "mtls"
     assert summary["rounds"] == 20
     assert summary["loss"]["final"] < summary["loss"]["initial"]
-    assert len(re.findall(r"[0-9a-f]{64}", output)) > 1
-    assert len(set(re.findall(r"[0-9a-f]{64}", output))) == 1
+    assert "the same model, bit for bit" in output
+    assert (hosts / "server" / "server" / "crl.pem").exists()
     files = [path for path in hosts.rglob("*") if path.is_file()]
     private = [path for path in files if b"PRIVATE KEY" in path.read_bytes()]
     assert len({path.read_bytes() for path in private}) == len(private)
     assert {path.parent.relative_to(hosts).as_posix() for path in private} == {
-        *("home/ca", "home/watcher", "server/server", "host-a/devices-0-2"),
-        *("host-b/device-3", "host-b/device-4", "host-b/device-5"),
+        *("home/ca", "home/watcher", "server/server"),
+        *("host-a/honest", "host-b/attackers"),
     }
 
 
 @pytest.mark.long
 def test_the_commands_for_one_machine_give_a_result(hosts: Path) -> None:
-    shutil.copy(hosts / "home" / "experiment.toml", hosts / PLACES[-1])
+    shutil.copy(hosts / "home" / "experiment.toml", hosts / PLACES[0])
 
-    with follow(hosts, PLACES[-1], STEPS[-1], int(free_address().rpartition(":")[2])) as process:
+    with follow(hosts, PLACES[0], STEPS[0], int(free_address().rpartition(":")[2])) as process:
         output = complete(process)
 
-    assert "model_sha256" in output
-    assert len(STEPS) == len(PLACES)
+    assert "the same model, bit for bit" in output

@@ -1,4 +1,4 @@
-"""Runs through a real nginx, HAProxy and Tinyproxy, configured as in docs/guides/troubleshooting.md."""
+"""Runs through real nginx, HAProxy and Tinyproxy, set up as in docs/guides/troubleshooting.md."""
 
 import asyncio
 import re

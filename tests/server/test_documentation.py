@@ -15,9 +15,9 @@ def test_has_all_metrics() -> None:
 
 
 def test_has_all_events() -> None:
-    table = PAGE.partition("| `event` |")[2].partition("\n\n")[0]
+    table = PAGE.partition("| Values of `event` |")[2].partition("\n\n")[0]
 
-    rows = [line.split("|")[1] for line in table.splitlines()[2:]]
+    rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
     special = {"round", "skipped", "stray", "stranger", "certificates", "table"}
     assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LINES, *special}

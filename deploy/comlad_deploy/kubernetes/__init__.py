@@ -1,4 +1,4 @@
-"""`comlad kubernetes`: generate manifests for a server and its devices (docs/guides/kubernetes.md)."""
+"""`comlad kubernetes`: manifests for a server and its devices (docs/guides/kubernetes.md)."""
 
 from comlad_deploy.kubernetes._manifests import Deployment, write_kubernetes, write_manifests
 from comlad_deploy.kubernetes._pod_files import sized_experiment

@@ -92,7 +92,7 @@ class PodFiles:
             if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
                 raise ConfigError(
                     f"{path} does not fit into a ConfigMap (1 MB in total); upload it to the data "
-                    f"volume and refer to it as {VOLUME}/{path.name} (see docs/guides/kubernetes.md)"
+                    f"volume and refer to it as {VOLUME}/{path.name} (docs/guides/kubernetes.md)"
                 )
             contents = path.read_bytes()
         except OSError as error:

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/stragglers.md do what it says."""
+"""The commands of docs/guides/slow-links.md do what it says."""
 
 import shlex
 from pathlib import Path
@@ -9,7 +9,7 @@ from document_text import code_blocks, files_in
 
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/stragglers.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/slow-links.md").read_text("utf-8")
 
 
 @pytest.mark.long

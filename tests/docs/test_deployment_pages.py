@@ -1,0 +1,86 @@
+"""The guides to monitoring, bandwidth and Compose: their commands work, and their facts hold."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from cluster import free_address, summary_in
+from document_text import code_blocks, read_page
+from page_hosts import complete, follow
+
+from comlad.errors import ConfigError
+from comlad_deploy.namespaces import check_requirements
+from comlad_lab.cli import main
+
+ROOT = Path(__file__).parents[2]
+COMPOSE = ROOT / "deploy" / "compose"
+
+
+def run_page(name: str, directory: Path, blocks: slice = slice(None)) -> str:
+    """Run a guide's commands on a copy of the quickstart's experiment with 10 rounds."""
+    file = shutil.copytree(ROOT / "examples/digits", directory / "examples/digits") / "digits.toml"
+    file.write_text(re.sub(r"(?m)^rounds = \d+", "rounds = 10", file.read_text("utf-8")), "utf-8")
+    script = "".join(code_blocks(read_page(f"docs/guides/{name}.md"), "sh")[blocks])
+    script = re.sub(r"127.0.0.1:(8080|9464)", "127.0.0.1:0", script)
+    # The watcher must connect before the short run ends.
+    script = script.replace("comlad-device ", "comlad-device --step-seconds 0.3 ")
+    with follow(directory, ".", script, int(free_address().rpartition(":")[2])) as process:
+        return complete(process)
+
+
+@pytest.mark.long
+@pytest.mark.integration
+def test_a_run_is_watched_and_tracked(tmp_path: Path) -> None:
+    output = run_page("monitoring", tmp_path)
+
+    example = tmp_path / "examples/digits"
+    assert "finished, round 10 of 10" in output
+    assert '"event": "finished"' in (example / "server.log").read_text("utf-8")
+    for run in ("watched", "tracked"):
+        assert list((example / "out" / run).rglob("*tfevents*"))
+
+
+@pytest.mark.long
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("page", "blocks"), [("measure-bandwidth", slice(None)), ("emulate-links", slice(1))]
+)
+def test_runs_on_emulated_links(page: str, blocks: slice, tmp_path: Path) -> None:
+    try:
+        check_requirements()
+    except ConfigError as error:
+        pytest.skip(f"NOT TESTED HERE: {error}")
+
+    output = run_page(page, tmp_path, blocks)
+
+    assert "latency" in output
+    if page == "emulate-links":
+        assert summary_in(tmp_path / "examples/digits/out/lte")["network"]["links"]
+
+
+@pytest.mark.long
+def test_the_cluster_and_its_baselines_are_the_methods_of_the_demo(tmp_path: Path) -> None:
+    settings = dict(re.findall(r"(?m)^(\w+)=(.*)", (COMPOSE / ".env").read_text("utf-8")))
+    experiment = (COMPOSE / "experiment.toml").read_text("utf-8")
+    devices = f"[devices]\ncount = 10\nbyzantine = [{settings['BYZANTINE']}]"
+    attack = f"[attack]\nkind = '{settings['ATTACK']}'\n{settings['ATTACK_PARAMETERS']}"
+    (tmp_path / "experiment.toml").write_text(experiment.replace("[devices]", devices) + attack)
+    baselines = (COMPOSE / "baselines.toml").read_text("utf-8").replace("/results/", "")
+    (tmp_path / "baselines.toml").write_text(baselines)
+
+    ours, demo = (
+        models(study, tmp_path / f"out-{number}")
+        for number, study in enumerate((str(tmp_path / "baselines.toml"), "demo.toml"))
+    )
+
+    assert settings["ROUNDS"] == "300"
+    assert len(ours) == 5
+    assert demo <= ours
+
+
+def models(study: str, out: Path) -> set[str]:
+    """The digest of each method's model after three rounds."""
+    main(["study", study, "--engine=inprocess", "--jobs=1", "--set=rounds=3", f"--out={out}"])
+    return {run["model_sha256"] for run in json.loads((out / "results.json").read_text())["runs"]}
