@@ -18,7 +18,7 @@ BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
-  audits audit-trials bench flower-bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean \
+  audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals privacy reproduction robustness stragglers tables clean \
   constraints coverage dist hooks proto-baseline reference
 
 help:
@@ -44,6 +44,7 @@ help:
 	@echo "make fuzz    send a million mutated messages: two minutes"
 	@echo "make robustness    write docs/results/robustness: ten minutes"
 	@echo "make audits  write docs/results/audits: ten minutes"
+	@echo "make backdoors     write docs/results/backdoors: half an hour, installs PyTorch"
 	@echo "make audit-trials  audit honest devices with the oldest numpy and PyTorch: installs 5 GB"
 	@echo "make hospitals     write docs/results/hospitals: ten minutes"
 	@echo "make fine-tuning   write docs/results/fine-tuning: 80 minutes, installs PyTorch"
@@ -163,6 +164,11 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 # These targets write pages to docs/. Finished runs are cached there (ignored by git).
 audits: $(VENV)/.lab
 	$(BIN)/comlad study audits.toml audits-adaptive.toml audits-rare.toml --out docs/results/audits
+
+backdoors: $(VENV)/.torch
+	$(BIN)/comlad study backdoors.toml backdoors-audits.toml docs/results/backdoors/*.toml \
+	  --out docs/results/backdoors
+	$(BIN)/python docs/results/backdoors/summary.py
 
 robustness: $(VENV)/.lab
 	$(BIN)/comlad study robustness.toml --out docs/results/robustness

@@ -1,4 +1,4 @@
-"""Measure comlad's speed on an otherwise idle machine, and optionally update docs/results/speed.md."""
+"""Measure comlad's speed on an idle machine, and optionally update docs/results/speed.md."""
 
 import argparse
 from concurrent.futures import ProcessPoolExecutor

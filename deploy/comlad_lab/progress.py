@@ -19,6 +19,7 @@ Show = Callable[[int, str], object]
 _REFRESH_S = 0.2
 _LINE_S = 30.0
 _FORMATS = {"loss": ".4g", "held_out_loss": ".4g", "accuracy": ".3f", "perplexity": ".4g"}
+_FORMATS["attack_success_rate"] = ".3f"
 
 
 @contextmanager

@@ -21,14 +21,16 @@ _TAIL = """\
 ## Checks that depend on the component or the data
 
 - **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
-  An estimator with error feedback requires a contractive one. See [Compression](../concepts/compression.md).
+  An estimator with error feedback requires a contractive one.
+  See [Compression](../concepts/compression.md).
 - **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
   they do not support [weights](../guides/federated-data.md#weight-sites-by-sample-count).
 - **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
-- **Audits and rounding.** [Audits](../guides/audits.md) refuse a host that rounds differently from the server
-  if an attack could hide in that difference.
-- **Privacy and statistics.** With [privacy](../guides/differential-privacy.md), devices report neither metrics nor feature
-  scales, and a protected run requires `comlad-server` and `comlad-device --ledger`.
+- **Audits and rounding.** [Audits](../guides/audits.md) refuse a host that rounds differently
+  from the server if an attack could hide in that difference.
+- **Privacy and statistics.** With [privacy](../guides/differential-privacy.md), devices report
+  neither metrics nor feature scales. A protected run requires `comlad-server` and
+  `comlad-device --ledger`.
 """
 
 

@@ -28,6 +28,7 @@ from comlad.experiment import ExternalAttack
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
 from comlad.network import PROFILES
 from comlad.network._table import _Group, _NetworkKeys, _OutageKeys, _ServerKeys, _TraceFile
+from comlad.problems import Trigger
 from comlad.problems._pretrained import Lora
 from comlad.steps._local_optimizers import _KINDS, Optimizer
 from comlad_lab.listing import parameter_meanings
@@ -47,6 +48,7 @@ PLAIN: dict[str, type] = {
     **_SETTINGS,
     "problem.lora": Lora,
     "attack.schedule": Schedule,
+    "evaluation.trigger": Trigger,
     "network": _NetworkKeys,
     "network.server": _ServerKeys,
     "network.groups.NAME": _Group,
@@ -70,6 +72,7 @@ PURPOSES = {
     "aggregator": "The rule with which the server combines the updates.",
     "aggregator.before": "A pre-aggregator, which transforms the updates before aggregation.",
     "attack": "The behavior of the Byzantine devices; required if `devices.byzantine` is set.",
+    "evaluation.trigger": "A backdoor trigger and its target; also the key trigger of [attack].",
     "attack.schedule": "The rounds of the attack. A device attacks only if all conditions hold.",
     "step": "The server optimizer, which applies the aggregate to the model.",
     "downlink": "The encoding of the model and the tasks that the server sends.",

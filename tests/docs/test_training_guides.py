@@ -22,6 +22,7 @@ from comlad_lab.cli import main
         ("guides/evaluation", 0, 0, "hospitals"),
         ("guides/differential-privacy", 0, 0, "hospitals"),
         ("guides/tabular-data", 0, 0, "wine"),
+        ("guides/backdoors", 0, 0, "digits"),
         ("guides/plugins", 0, 0, "plugins"),
     ],
 )

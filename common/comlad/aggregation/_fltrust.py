@@ -24,7 +24,7 @@ class FLTrust(NeedsOneVector):
 
     It does not depend on f, and needs no honest majority: the result is never longer than the
     trusted vector, and never points against it. It has no κ, and an attacker that aligns its
-    vector with the trusted one can still plant a backdoor (see backdoors.md).
+    vector with the trusted one can still plant a backdoor.
 
     Args:
         trusted: The ID of the device with the root dataset.

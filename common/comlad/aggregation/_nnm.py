@@ -23,7 +23,7 @@ class NearestNeighborMixing:
     Ties are broken at random rather than by device ID, which an attacker may have chosen.
 
     NNM raises the accuracy on non-IID data, but it admits backdoors that the aggregator alone would
-    stop: it mixes a nearby Byzantine vector into the honest ones (see backdoors.md).
+    stop: it mixes a nearby Byzantine vector into the honest ones.
     """
 
     uses_weights = True

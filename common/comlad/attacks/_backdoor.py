@@ -21,7 +21,7 @@ class Backdoor:
     Attacker knowledge: the data of its own subsets.
 
     Args:
-        trigger: The pattern and its target, such as { patch = 3, target = 0 }; see backdoors.md
+        trigger: The pattern and its target, such as { patch = 3, target = 0 }
             (default: [evaluation] trigger, otherwise the default trigger for the data).
         fraction: The fraction of its samples that an attacker poisons.
     """

@@ -51,8 +51,8 @@ def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.in
 def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> NDArray[np.int64]:
     """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
 
-    Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how they are
-    drawn. For a small `count`, time and memory do not depend on `dimension`.
+    Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
+    they are drawn. For a small `count`, time and memory do not depend on `dimension`.
     """
     length = dimension // parts
     chosen = _keyed_indices(key, length, count // parts)

@@ -68,7 +68,7 @@ class RoundRobin(DataIndependentSparsifier):
 
 @lru_cache(maxsize=1)  # all replies of a round and the model update use the same mask
 def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
-    """The kept coordinate of each cell, as defined in docs/reference/protocol.md; ascending, read-only."""
+    """The kept coordinate of each cell (docs/reference/protocol.md); ascending, read-only."""
     round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
     numbers = keyed_numbers(key[:_RUN_BYTES] + bytes(_ROUND_BYTES), -(-count // 2))
     halves, mask = numbers.astype("<u8", copy=False).view("<u4"), np.empty(count, np.int64)

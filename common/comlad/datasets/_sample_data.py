@@ -39,7 +39,7 @@ class SampleData:
     Args:
         data: A scikit-learn dataset ("digits", "breast-cancer", "diabetes", "iris" or "wine");
             "fashion-mnist"; a directory of IDX files; a .csv, .tsv, .parquet, .npz or LIBSVM file;
-            or FILE.py:FUNCTION (see experiment.md). "devices" means federated data, which never
+            or FILE.py:FUNCTION. "devices" means federated data, which never
             leaves the devices, and enables `test` and the keys after it.
         label: The label column of a table.
         owner: The column of a table that names each sample's owner, such as a user or a hospital.

@@ -29,8 +29,7 @@ class LanguageModel(Pretrained):
     """A transformers language model, fine-tuned on next-token prediction.
 
     A sample is a token sequence, and f_k(x) is the mean loss of the labelled tokens of subset k.
-    The metric `perplexity` is the exponential of the mean held-out loss, excluding padding. See
-    fine-tuning.md for an example.
+    The metric `perplexity` is the exponential of the mean held-out loss, excluding padding.
 
     Args:
         model: A model name on the Hugging Face Hub; a directory; or FILE.py:FUNCTION, which returns

@@ -16,8 +16,7 @@ class Vision(Pretrained):
 
     f_k(x) is the mean cross-entropy of subset k. The classification head is replaced if it has the
     wrong number of classes, and is trained even with `lora`. Pixels must be uint8 or in [0, 1].
-    Images are resized without cropping, and normalized as the model expects. See fine-tuning.md
-    for an example.
+    Images are resized without cropping, and normalized as the model expects.
 
     Args:
         model: A model name on the Hugging Face Hub, such as "timm/resnet18.a1_in1k"; a directory;

@@ -35,7 +35,7 @@ class Evaluation:
         patience: Stop the run after this many evaluations in a row without a better model.
         min_delta: The improvement that a model must exceed to count as better.
         trigger: Also measure `attack_success_rate` for this backdoor trigger, even if no built-in
-            attack plants it; see backdoors.md (default: the trigger of [attack]).
+            attack plants it (default: the trigger of [attack]).
     """
 
     every: int | None = None

@@ -158,4 +158,8 @@ def test_weighted_krum_uses_the_configured_number_of_neighbors() -> None:
 
 
 def test_all_other_aggregators_are_tested() -> None:
-    assert {table["kind"] for table in WEIGHTED} == {*AGGREGATORS.builtin} - {"bulyan", "smea"}
+    assert {table["kind"] for table in WEIGHTED} == {*AGGREGATORS.builtin} - {
+        "bulyan",
+        "fltrust",
+        "smea",
+    }

@@ -42,7 +42,8 @@ def test_sends_what_it_sends_in_a_run(kind: str) -> None:
 @pytest.mark.parametrize("kind", sorted(NEED_A_RUN))
 def test_refuses_what_needs_a_run(kind: str) -> None:
     with raises("conflict"):
-        attack(HONEST, kind, f=2, state=AttackState())
+        table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median"})
+        attack(HONEST, table, f=2, state=AttackState())
 
 
 def test_takes_the_honest_mean_as_own_vector() -> None:

@@ -236,6 +236,7 @@ def test_survives_the_largest_finite_replies_with_every_aggregator(before: str |
 
     for kind in AGGREGATORS.builtin:
         table = {"kind": kind, "before": [{"kind": before}] if before else []}
+        table = AGGREGATORS.with_defaults(table, {"trusted": 0})
         try:
             prepared = uncompressed("devices.count=15", "devices.byzantine=[14]", aggregator=table)
         except ConfigError:  # this aggregator does not accept the pre-aggregator

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import BACKDOORS
 from expected_errors import raises
 from recursions import RECURSIONS
 from samples import dense, draws, exchanging, small, with_estimator
@@ -143,7 +144,7 @@ def test_a_rate_of_one_averages_the_models() -> None:
 @pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 class TestAttacks:
     @pytest.mark.sampled
-    @pytest.mark.parametrize("kind", ATTACKS.builtin)
+    @pytest.mark.parametrize("kind", sorted(ATTACKS.builtin.keys() - BACKDOORS))
     def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:
         prepared = attacked(coordinates, kind, "local.steps=1", rounds=2)
 

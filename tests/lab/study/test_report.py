@@ -294,7 +294,7 @@ def test_ends_with_an_error_if_every_run_failed(
 
 def test_adds_the_attack_success_rate_to_a_default_table(tmp_path: Path) -> None:
     def attacked(rule: str, load: str, seed: int) -> RunResult:
-        success = {"attack_success_rate": [0, 0.9 if rule == "mean" else 0.1]}
+        success: Any = {"attack_success_rate": [0, 0.9 if rule == "mean" else 0.1]}
         return result(accuracy=[0, 0.8], **(success if load == "d = 1" else {}))
 
     rows = Report(made_up(study_of(tmp_path, AXES), attacked)).cell_rows()

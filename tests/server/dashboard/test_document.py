@@ -151,6 +151,14 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
     assert "1.4 kB received" in browser.texts("#table-note")[0]
 
 
+def test_a_backdoor_gets_a_third_plot(run: RunFiles, browser: Browser) -> None:
+    run.add({"loss": 0.125, "accuracy": 0.875, "metrics": {"attack_success_rate": 0.995}})
+
+    browser.open(write_page(run.directory).as_uri())
+
+    assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%", "99.5%"]
+
+
 def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> None:
     run.cut(0)
     run.add({"loss": 2e250, "metrics": {"test_loss": 3.0}})

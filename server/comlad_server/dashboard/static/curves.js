@@ -112,7 +112,7 @@ class Figure {
       padding: [8, runs > 1 ? 22 : 10, 0, 0],
       legend: { show: false },
       cursor: { sync: { key: 'runs' }, drag: { x: false }, y: false, points: { size: 7 } },
-      scales: { x: { time: false }, y: isLogarithmic ? { distr: 3 } : { range: isShare(this.metric) ? SHARES : null } },
+      scales: { x: { time: false }, y: isLogarithmic ? { distr: 3 } : { range: this.metric === SUCCESS ? [0, 1] : isShare(this.metric) ? SHARES : null } },
       axes: [
         {
           ...lines,
@@ -181,7 +181,8 @@ class Figure {
   }
 }
 
-const figures = [new Figure('loss', 0), new Figure('accuracy', 1)];
+const SUCCESS = 'attack_success_rate';
+const figures = [new Figure('loss', 0), new Figure('accuracy', 1), new Figure(SUCCESS, 2)];
 find('figures').append(...figures.map((figure) => figure.root));
 
 /** Draw the curves of these runs, starting with the selected one. */
@@ -193,6 +194,7 @@ function renderCurves(ids) {
   const axis = document.querySelector('[name=axis]:checked').value;
   figures[0].render(ids, names, axis);
   figures[1].render(names.length > 2 ? ids : [], names, axis); // besides the size of updates
+  figures[2].render(names.includes(SUCCESS) ? ids : [], names, axis);
 }
 
 for (const input of document.querySelectorAll('[name=axis], #logarithmic')) {

@@ -17,6 +17,7 @@ from comlad_lab.study._tuning import Choices
 
 # These are base experiments, not studies.
 NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
+NO_STUDIES |= {"backdoors-setting"}
 STUDIES = {
     path.stem: path
     for path in sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
@@ -27,7 +28,7 @@ STUDIES = {
 def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
     """A run with random but decreasing metrics, so that claims can fit lines to them."""
     count = 101
-    names = ("loss", "accuracy", "gradient_norm", "estimate_error")
+    names = ("loss", "accuracy", "gradient_norm", "estimate_error", "attack_success_rate")
     falling = np.geomspace(1, 1e-4, count)
     layers = {layer: 1000 * rounds for layer in ("payload", "message", "tcp", "link")}
     return RunResult(
