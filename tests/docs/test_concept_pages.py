@@ -13,6 +13,7 @@ from comlad.session import simulate
 COMPRESSION = read_page("docs/concepts/compression.md")
 ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
 EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
+DEFENSE = tomllib.loads(code_blocks(read_page("docs/concepts/choosing-a-defense.md"), "toml")[0])
 
 
 def written(**tables: Any) -> dict[str, Any]:
@@ -24,10 +25,11 @@ def written(**tables: Any) -> dict[str, Any]:
     [
         EXPERIMENT,
         EXPERIMENT | ESTIMATOR | {"coding": {"load": 1}},
+        EXPERIMENT | DEFENSE,
         pytest.param(PRESET, marks=pytest.mark.torch),
         pytest.param(PRESET | LOCAL, marks=pytest.mark.torch),
     ],
-    ids=["reference", "estimator", "preset", "local"],
+    ids=["reference", "estimator", "defense", "preset", "local"],
 )
 def test_experiments_lower_the_loss(tables: dict[str, Any]) -> None:
     if tables["problem"]["kind"] == "torch":

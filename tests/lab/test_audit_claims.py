@@ -49,6 +49,18 @@ def test_keeps_the_accuracy_for_a_fraction_of_the_cost_of_load_3(attack: str) ->
     assert np.mean([sum(run["audit"]["subset_gradients"].values()) for run in runs]) <= 0.6 * LOAD_3
 
 
+@pytest.mark.parametrize("kind", ["backdoor", "model-replacement", "opt-backdoor"])
+def test_removes_the_backdoor_of_caught_attackers(kind: str) -> None:
+    tables = SETTING | {"attack": {"kind": kind}, "compressor": {"kind": "identity"}}
+    unaudited = {key: table for key, table in tables.items() if key != "audit"}
+
+    audited, plain = (comlad.run(each, progress=False).summary for each in (tables, unaudited))
+
+    assert {each["device"] for each in audited["audit"]["caught"]} == {0, 1, 2, 3}
+    assert audited["metrics"]["attack_success_rate"] <= 0.05
+    assert plain["metrics"]["attack_success_rate"] > 0.5
+
+
 def test_does_not_change_the_model_without_an_attack() -> None:
     tables = SETTING | {"attack": {"kind": "sign-flip", "schedule": {"probability": 0.0}}}
     unaudited = {key: table for key, table in tables.items() if key != "audit"}

@@ -21,6 +21,7 @@ class FLTrust(NeedsOneVector):
 
     The paper's server trains on a root dataset of about 100 samples from all classes. Here the
     server's operator runs one device on that dataset. A round without its vector is skipped.
+    If the server distributes the data, the root dataset is that device's task in each round.
 
     It does not depend on f, and needs no honest majority: the result is never longer than the
     trusted vector, and never points against it. It has no κ, and an attacker that aligns its

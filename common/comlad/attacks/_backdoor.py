@@ -53,7 +53,7 @@ class ModelReplacement(Backdoor):
     Attacker knowledge: the data of its own subsets, and the numbers of devices and attackers.
 
     Args:
-        boost: γ, the multiplier (default: n / f for n devices per round).
+        boost: γ, the multiplier (default: n / f, the inverse of the share of attackers).
         f: The number of Byzantine devices (default: the number in the run).
     """
 
@@ -66,7 +66,7 @@ class ModelReplacement(Backdoor):
         require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
-        boost = self.boost or (view.participants or view.device_count) / (self.f or 1)
+        boost = self.boost or view.device_count / (self.f or 1)
         return boost * view.honest
 
 
