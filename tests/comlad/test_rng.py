@@ -100,7 +100,10 @@ class TestDrawsOfEarlierVersions:
     def test_of_devices_stay(self) -> None:
         drawn = [int(device_generator(KEY, purpose, 1).integers(2**32)) for purpose in Purpose]
 
-        assert drawn == [3611224431, 2217750865, 1379322976, 3793257530, 2304364474, 1041070037]
+        assert drawn == [
+            *(3611224431, 2217750865, 1379322976, 3793257530),
+            *(2304364474, 1041070037, 2614407371),
+        ]
 
     def test_of_a_common_mask_stay(self) -> None:
         assert keyed_numbers(KEY, 2).tolist() == [14317193316798735637, 17731107087576214090]

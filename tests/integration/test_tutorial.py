@@ -136,7 +136,7 @@ def test_have_no_other_command() -> None:
     scripts = [block.replace("\\\n", "") for block in blocks]
 
     assert {line.split()[0] for script in scripts for line in script.splitlines()} == {
-        *("cd", "make", "source", "grep", "wait"),
+        *("cd", "make", "source", "wait"),
         *("comlad", "comlad-server", "comlad-device", "comlad-byzantine"),
     }
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}

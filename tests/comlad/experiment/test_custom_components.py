@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import BACKDOORS
 from samples import small, with_estimator
 
 from comlad.config._plugin_files import loaded_class
@@ -81,6 +82,8 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
             table |= {"load": 3} if family == "codings" else {}
             if family == "estimators":
                 changes = with_estimator(kind) | changes
+        elif kind in BACKDOORS:
+            changes["problem"] = {"kind": "softmax-regression"}
         prepared = small(**SPARSE | changes)
         called = loaded_class(table["kind"]).called
         called.clear()  # of the checks before the run

@@ -67,9 +67,9 @@ def somewhere(objective: Objective, seed: int = 0) -> NDArray[np.float64]:
 
 
 def test_covers_every_kind() -> None:
-    networks = {"torch", "language-model", "vision"}  # each has a file of tests
+    others = {"torch", "language-model", "vision", "external"}  # each has a file of tests
 
-    assert {table["kind"] for table in TABLES} == set(PROBLEMS.builtin) - networks
+    assert {table["kind"] for table in TABLES} == set(PROBLEMS.builtin) - others
 
 
 @pytest.mark.parametrize("table", TABLES, ids=name_of)

@@ -63,7 +63,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
 
     rows = browser.texts("tbody tr")
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
-    assert browser.texts("output") == ["0.125", "87.5%"]
+    assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%"]
     assert browser.texts("#totals dd")[3:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
     assert rows[1].split("\t") == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
     assert "1 reply rejected; 2 stray replies; last: too large" in rows[2]
@@ -164,7 +164,7 @@ def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> Non
     run.add({"loss": 2e250, "metrics": {"test_loss": 3.0}})
 
     browser.open(write_page(run.directory).as_uri())
-    before = browser.texts("output")
+    before = browser.texts("figure:not([hidden]) output")
     browser.run("figures[0].choice.value = 'test_loss'; figures[0].choice.onchange()")
     browser.wait("figures[0].reading.textContent === '3'")
 
@@ -183,7 +183,13 @@ def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
 
     browser.open(write_page(run.directory).as_uri())
 
-    assert browser.texts("output")[0].split() == ["training", "0.5", "held-out", "(dashed)", "0.75"]
+    assert browser.texts("figure:not([hidden]) output")[0].split() == [
+        "training",
+        "0.5",
+        "held-out",
+        "(dashed)",
+        "0.75",
+    ]
     assert f"Claimed {name}" in browser.texts("th")
     assert "\t7\t–\t" in browser.texts("tbody tr")[1]
 
@@ -243,7 +249,7 @@ def test_follows_a_run_and_stays_after_the_server(run: RunFiles, browser: Browse
     browser.wait("find('notice').textContent.includes('The server has exited')")
     assert before == ["round 3 of 4"]
     assert browser.texts("#closed") == ["round 4 of 4"]
-    assert browser.texts("output")[0] == "0.0625"
+    assert browser.texts("figure:not([hidden]) output")[0] == "0.0625"
 
 
 @pytest.mark.long
