@@ -24,7 +24,7 @@ def written(**tables: Any) -> dict[str, Any]:
     "tables",
     [
         EXPERIMENT,
-        EXPERIMENT | ESTIMATOR | {"coding": {"load": 1}, "step": {"learning_rate": 0.05}},
+        EXPERIMENT | ESTIMATOR | {"problem": EXPERIMENT["problem"] | {"split": "iid"}},
         EXPERIMENT | DEFENSE,
         pytest.param(PRESET, marks=pytest.mark.torch),
         pytest.param(PRESET | LOCAL, marks=pytest.mark.torch),

@@ -260,6 +260,8 @@ class TestSeveralConnectionsWithOneKey:
         ):
             asked = older.read_round()
             older.send(reply(asked))
+            older.send(reply(asked))  # its rejection shows that the first reply has arrived
+            assert older.read().HasField("rejection")
             with Stranger(server.address, [0], keys / "device-0") as newer:
                 with pytest.raises(grpc.RpcError) as ended:
                     older.read()
@@ -274,7 +276,7 @@ class TestSeveralConnectionsWithOneKey:
         assert "newer connection" in str(ended.value.details())
         assert second.status == grpc.StatusCode.ALREADY_EXISTS.value[0]
         assert [record["missing"] for record in read_rounds(server.out)] == [[], []]
-        assert summary["faults"]["by_device"] == {"0": {"missing": 0, "rejected": 0, "stray": 1}}
+        assert summary["faults"]["by_device"] == {"0": {"missing": 0, "rejected": 0, "stray": 2}}
 
     def test_leave_the_newest_client_running(self, waiting: LoopbackServer, keys: Path) -> None:
         joined = waiting.count("ready")
