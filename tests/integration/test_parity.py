@@ -220,7 +220,8 @@ def test_decoding_finds_the_byzantine_devices(
 def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
     devices = {"count": 6, "byzantine": 2, "redraw": redraw, "deadline_s": SAFE_DEADLINE_S}
     tables = SMALL | {
-        "rounds": 4,
+        # The last round must wait for its deadline, or an empty reply can arrive after the run.
+        "rounds": 4 if redraw else 3,
         "devices": devices,
         "attack": {"kind": "crash", "since": 2},
         "aggregator": {"kind": "trimmed-mean", "trim": 0.2},
@@ -230,7 +231,7 @@ def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
     compare_engines(prepared(tables), tmp_path, 3 if redraw else 2)
 
     missing = [record["missing"] for record in read_rounds(tmp_path / "networked")]
-    assert [len(devices) for devices in missing] == [0, 0, 2, 2]
+    assert [len(devices) for devices in missing] == [0, 0, 2, 2][: tables["rounds"]]
 
 
 def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:

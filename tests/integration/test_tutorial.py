@@ -79,7 +79,7 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
 
     directory = directory.parents[1] / folders[0] if folders else directory
     outs = re.findall(r"--out (\S+)", script)
-    assert all(list((directory / out).glob("*.json")) for out in outs)
+    assert all(list((directory / out).rglob("*.json")) for out in outs)
     if "model_sha256" in script:
         digests = [
             summary_in(directory / out)["model_sha256"] for out in ("out/by-hand", "out/digits")

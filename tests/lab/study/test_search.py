@@ -55,7 +55,9 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     assert len(results.trials) == len(defaults) + 10 + 1  # and the sleeper attack
     assert harm["searched"] > harm["best default"]
     assert chosen(results)["searched"] in Report(results).page()
-    assert [*search_rows(again)] == [*search_rows(results)]
+    # Backdoors do not apply to this problem, and a run that is refused is not cached.
+    ran = [[row for row in search_rows(each) if not row["failure"]] for each in (results, again)]
+    assert ran[0] == ran[1]
 
 
 def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
