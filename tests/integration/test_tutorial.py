@@ -74,10 +74,11 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
             pytest.skip(f"NOT TESTED HERE: {error}")
     script = re.sub(r"(?m)^(make|source) .*\n", "", script)  # tests run in an installation
     folders = re.findall(r"(?m)^cd (.+)$", script)
+    start = directory.parents[1] if "examples/" in script else directory
 
-    run_commands(script, directory.parents[1] if folders else directory)
+    run_commands(script, start)
 
-    directory = directory.parents[1] / folders[0] if folders else directory
+    directory = start / folders[0] if folders else start
     outs = re.findall(r"--out (\S+)", script)
     assert all(list((directory / out).rglob("*.json")) for out in outs)
     if "model_sha256" in script:
