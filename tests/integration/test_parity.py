@@ -231,7 +231,7 @@ def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
     compare_engines(prepared(tables), tmp_path, 3 if redraw else 2)
 
     missing = [record["missing"] for record in read_rounds(tmp_path / "networked")]
-    assert [len(devices) for devices in missing] == [0, 0, 2, 2][: tables["rounds"]]
+    assert [len(devices) for devices in missing] == ([0, 0, 2, 2] if redraw else [0, 0, 2])
 
 
 def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
