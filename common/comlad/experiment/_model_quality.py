@@ -81,7 +81,9 @@ def diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> di
         if recall:
             warnings += _recall_warnings(experiment, data, recall, final)
     if (success := final.get("attack_success_rate") or 0) > _MAX_SUCCESS:
-        warnings.append(f"the trigger's target is predicted for {success:.0%} of triggered samples")
+        warnings.append(
+            f"the backdoor's target is predicted for {success:.0%} of triggered samples"
+        )
     return {key: value for key, value in (("recall", recall), ("warnings", warnings)) if value}
 
 
