@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from document_text import code_blocks, read_page
 
 from comlad.experiment import prepare, read_experiment, write_experiment
 from comlad.session import simulate
+from comlad_lab.study import Changes
 
 COMPRESSION = read_page("docs/concepts/compression.md")
 ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
@@ -51,3 +53,11 @@ def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
 
     assert step.keys() == {"learning_rate", "momentum"}
     assert written(preset=preset, step=step) == written(preset=kind)
+
+
+def test_shows_a_valid_time_budget_and_study() -> None:
+    budget = tomllib.loads(code_blocks(read_page("docs/guides/slow-links.md"), "toml")[-1])
+    file = Path(__file__).parents[2] / "docs/results/fine-tuning/time-budget.toml"
+
+    assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())
+    assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60

@@ -17,7 +17,7 @@ from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
 from comlad.audit._cases import join_case, reply_arrays, reply_from_arrays, split_case
 from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
 from comlad.audit._comparison import could_give
-from comlad.audit._draw import Draw, expected_rounds
+from comlad.audit._draw import Draw
 from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._lookback import Lookback
 from comlad.audit._reassignment import Reassignment
@@ -52,7 +52,6 @@ __all__ = [
     "Verifier",
     "arithmetic_risk",
     "could_give",
-    "expected_rounds",
     "has_negligible_tolerance",
     "join_case",
     "needs_commitments",

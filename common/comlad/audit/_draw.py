@@ -53,15 +53,3 @@ def _weights(devices: list[int], distances: Mapping[int, float]) -> list[float]:
     found = [distances.get(device, math.inf) for device in devices]
     largest = max(filter(math.isfinite, found), default=0.0)
     return [(distance / largest) ** 2 if distance < largest else 1.0 for distance in found]
-
-
-def expected_rounds(devices: int, byzantine: int, share: float = 1, per_round: float = 1) -> float:
-    """The expected number of rounds until uniform draws catch all: Σ (n − i) / (c q (l − i)).
-
-    Args:
-        devices: n.
-        byzantine: l.
-        share: q, the probability that a Byzantine device attacks in a round.
-        per_round: c, the number of audits per round. Above 1 the sum is an approximation.
-    """
-    return sum((devices - i) / (byzantine - i) for i in range(byzantine)) / (per_round * share)

@@ -7,7 +7,19 @@ import pytest
 from numpy.random import Generator
 from samples import fresh_rng
 
-from comlad.audit import Audit, Draw, expected_rounds
+from comlad.audit import Audit, Draw
+
+
+def expected_rounds(devices: int, byzantine: int, share: float = 1, per_round: float = 1) -> float:
+    """The expected number of rounds until uniform draws catch all: Σ (n − i) / (c q (l − i)).
+
+    Args:
+        devices: n.
+        byzantine: l.
+        share: q, the probability that a Byzantine device attacks in a round.
+        per_round: c, the number of audits per round. Above 1 the sum is an approximation.
+    """
+    return sum((devices - i) / (byzantine - i) for i in range(byzantine)) / (per_round * share)
 
 
 def rounds_to_exclude_all(

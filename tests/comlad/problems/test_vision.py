@@ -50,7 +50,7 @@ def trained_logits(model: str, **keys: Any) -> Any:
     run_simulated(run, Path("out"))
     buffers = read_start_buffers("out", run.method.initial_buffers)
     logits = run.objective.with_buffers(buffers).outputs(np.load("out/model.npy"), IMAGES)
-    return pytest.approx(logits, abs=0.04 * float(abs(logits).max()))  # Pillow rounds to bytes
+    return pytest.approx(logits, abs=0.02 * float(abs(logits).max()))  # Pillow rounds to bytes
 
 
 def logits_of_transformers(**options: Any) -> Any:
@@ -143,6 +143,7 @@ def test_timm_loads_the_result_with_the_same_logits(model: str, keys: dict[str, 
     import torch
     from PIL import Image
     from torch.nn.functional import interpolate
+    from transformers import AutoImageProcessor, AutoModelForImageClassification
 
     Path("own.py").write_text(
         f"import timm\ndef resnet(): return timm.create_model('hf-hub:{RESNET}', pretrained=True)"
@@ -160,4 +161,9 @@ def test_timm_loads_the_result_with_the_same_logits(model: str, keys: dict[str, 
     exact = transform.transforms[-1](resized.clamp(0, 1))
     assert (inputs - exact).abs().mean() < 0.01
     np.testing.assert_allclose(loaded(exact).detach(), logits.expected, atol=1e-3)
-    assert logits == logits_of_transformers()
+    wrapped = AutoModelForImageClassification.from_pretrained("out/fine-tuned")
+    processor = AutoImageProcessor.from_pretrained("out/fine-tuned")
+    processed = processor(list(map(Image.fromarray, IMAGES)), return_tensors="pt")
+    assert list(wrapped.config.id2label.values()) == CLASSES
+    np.testing.assert_allclose(processed["pixel_values"], inputs, atol=1e-6)
+    np.testing.assert_allclose(wrapped(exact).logits.detach(), logits.expected, atol=1e-3)
