@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Matrix, by_columns
 from comlad.aggregation._protocol import ColumnTransform, Context, checked_count
-from comlad.config import require
+from comlad.config import PositiveInt, Validated
 
 
 @dataclass(frozen=True, slots=True)
-class Bucketing:
+class Bucketing(Validated):
     """Replace random groups of s vectors with their means (Karimireddy et al., ICLR 2022).
 
     "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", Algorithm 1. The last
@@ -22,10 +22,7 @@ class Bucketing:
         size: s, the number of vectors in a bucket.
     """
 
-    size: int = 2
-
-    def __post_init__(self) -> None:
-        require(self.size >= 1, "size", self.size, "must be at least 1")
+    size: PositiveInt = 2
 
     def shortfall(self, n: int, f: int) -> str | None:
         buckets, byzantine = self.output_counts(n, f)

@@ -19,7 +19,7 @@ from comlad.aggregation._distances import (
 from comlad.aggregation._gram import FactoredGram
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.aggregation._trimmed_mean import Median
-from comlad.config import require
+from comlad.config import PositiveFloat, PositiveInt, Validated
 
 # The result counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT = 1000
@@ -28,7 +28,7 @@ _TOLERANCE = 1e-12
 
 
 @dataclass(frozen=True, slots=True)
-class GeometricMedian(NeedsHonestMajority):
+class GeometricMedian(NeedsHonestMajority, Validated):
     """The point with the smallest sum of distances to all vectors (RFA, Pillutla et al., 2022).
 
     "Robust Aggregation for Federated Learning", IEEE Transactions on Signal Processing 70,
@@ -47,16 +47,11 @@ class GeometricMedian(NeedsHonestMajority):
             vectors at the origin slow down the first iterations.
     """
 
-    iterations: int = _EXACT
-    smoothing: float | None = None
+    iterations: PositiveInt = _EXACT
+    smoothing: PositiveFloat | None = None
     start: Literal["median", "zero"] = "median"
 
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
-        is_valid = self.smoothing is None or 0 < self.smoothing < math.inf
-        require(is_valid, "smoothing", self.smoothing, "must be a positive number")
 
     def kappa(self, n: int, f: int) -> float:
         """4(1 + f/(n − 2f))² for the exact geometric median (Allouah et al., AISTATS 2023).

@@ -12,7 +12,7 @@ from comlad.aggregation._columns import column_medians, mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
 from comlad.aggregation._protocol import Context, checked_count, unmet
-from comlad.config import require
+from comlad.config import PositiveInt, Validated
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Krum(_KrumScores):
 
 
 @dataclass(frozen=True, slots=True)
-class MultiKrum(_KrumScores):
+class MultiKrum(_KrumScores, Validated):
     """The mean of the vectors with the lowest Krum scores (Blanchard et al., NeurIPS 2017).
 
     The paper does not specify how many vectors to average. ByzFL averages n − f vectors and uses
@@ -86,14 +86,9 @@ class MultiKrum(_KrumScores):
         select: The number of vectors to average, capped at n (default: n − f).
     """
 
-    select: int | None = None
+    select: PositiveInt | None = None
 
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        require(
-            self.select is None or self.select >= 1, "select", self.select, "must be at least 1"
-        )
 
     def kappa(self, n: int, f: int) -> float:
         """The κ of Krum, provided that at most n − f vectors are averaged.

@@ -1,6 +1,5 @@
 """Maximum correntropy aggregation."""
 
-import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,14 +9,14 @@ from comlad.aggregation._blocks import Floats, weighted_sum
 from comlad.aggregation._copies import as_factors, median_of
 from comlad.aggregation._distances import finite_gram, median_and_squares, squared_distances_to_mean
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
-from comlad.config import require
+from comlad.config import PositiveFloat, PositiveInt, Validated
 
 # The iteration stops when the norm of a step is at most this fraction of the bandwidth.
 _TOLERANCE = 1e-8
 
 
 @dataclass(frozen=True, slots=True)
-class MaximumCorrentropy(NeedsHonestMajority):
+class MaximumCorrentropy(NeedsHonestMajority, Validated):
     """A local maximum of Σ exp(−‖z − x_i‖² / 2σ²) (Luan, Li, Liu and Chen, TNNLS 36(1), 2025).
 
     "Robust federated learning: maximum correntropy aggregation against Byzantine attacks". Starting
@@ -33,15 +32,10 @@ class MaximumCorrentropy(NeedsHonestMajority):
         iterations: The maximum number of iterations.
     """
 
-    bandwidth: float | None = None
-    iterations: int = 50
+    bandwidth: PositiveFloat | None = None
+    iterations: PositiveInt = 50
 
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        is_valid = self.bandwidth is None or 0 < self.bandwidth < math.inf
-        require(is_valid, "bandwidth", self.bandwidth, "must be a positive number")
-        require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         checked_count(self, vectors, context)

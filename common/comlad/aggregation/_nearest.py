@@ -15,7 +15,7 @@ from comlad.aggregation._protocol import (
     require_enough,
     unmet,
 )
-from comlad.config import require
+from comlad.config import Decay, Validated, require
 from comlad.errors import ConfigError
 
 MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that merges vectors"
@@ -66,7 +66,7 @@ def trusted_row(trusted: int, context: Context) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class NormThresholding:
+class NormThresholding(Validated):
     """The mean of the ⌈(1 − β)n⌉ vectors with the smallest norms (Ghosh et al., 2019).
 
     Ghosh, Maity, Kadhe, Mazumdar and Ramchandran, "Communication-Efficient and Byzantine-Robust
@@ -81,12 +81,9 @@ class NormThresholding:
         beta: β, the fraction of the vectors to drop (default: f/n).
     """
 
-    beta: float | None = None
+    beta: Decay | None = None
 
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        require(0 <= (self.beta or 0) < 1, "beta", self.beta, "must be in [0, 1)")
 
     def kept_count(self, n: int, f: int) -> int:
         if self.beta is None:

@@ -16,7 +16,7 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import require
+from comlad.config import PositiveFloat, PositiveInt, Validated, require
 from comlad.estimators import StateVectors
 from comlad.problems import Objective
 
@@ -26,19 +26,16 @@ _PROGRESS = "progress"  # x* − x_0
 
 
 @dataclass(frozen=True, slots=True)
-class _NormBounded:
+class _NormBounded(Validated):
     """An attack that sends a direction of its choice with about the largest honest norm.
 
     Args:
         scale: The norm of the update, as a multiple of the largest norm of a subset's update.
     """
 
-    scale: float = 1.2
+    scale: PositiveFloat = 1.2
 
     uses_gradients = True
-
-    def __post_init__(self) -> None:
-        require(0 < self.scale < np.inf, "scale", self.scale, "must be a positive number")
 
     def _message(self, view: View, direction: Vector) -> Vector | Payload:
         updates = view.full_objective.gradients(view.model, np.arange(view.device_count))
@@ -71,11 +68,7 @@ class ModelNegation(_NormBounded):
             step overshoots.
     """
 
-    steps: int = 100
-
-    def __post_init__(self) -> None:
-        _NormBounded.__post_init__(self)
-        require(self.steps >= 1, "steps", self.steps, "must be at least 1")
+    steps: PositiveInt = 100
 
     def __call__(self, view: View) -> Vector | Payload:
         return self._message(view, self.next_state(view)[_PROGRESS])

@@ -8,12 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import FiniteFloat, NonNegativeInt, Validated, require
 from comlad.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
-class ALittleIsEnough:
+class ALittleIsEnough(Validated):
     """A little is enough (ALIE): the honest mean minus z standard deviations, M − z σ.
 
     Baruch, Baruch and Goldberg, NeurIPS 2019, arXiv 1902.06156. M and σ are the coordinate-wise
@@ -30,15 +30,11 @@ class ALittleIsEnough:
         direction: "minus" for M − z σ, "plus" for M + z σ.
     """
 
-    f: int | None = None
-    z: float | None = None
+    f: NonNegativeInt | None = None
+    z: FiniteFloat | None = None
     direction: Literal["minus", "plus"] = "minus"
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.z or 0), "z", self.z, "must be a finite number")
-        require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def check(self, devices: int) -> None:
         if self.z is None and self.f is not None:

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
 from comlad.compression import ChunkQuantization, Payload, TopK, chain_stages
-from comlad.config import require
+from comlad.config import Decay, Fraction, Validated, require
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 
@@ -16,7 +16,7 @@ _DIRECTION = "direction"  # h
 
 
 @dataclass(frozen=True, slots=True)
-class Lone:
+class Lone(Validated):
     """Undo earlier progress in the coordinates that no honest device sends (comlad's own attack).
 
     With top-k, most coordinates have no honest sender in a round, so the attackers alone determine
@@ -31,14 +31,10 @@ class Lone:
         share: The fraction of the coordinates to attack if devices cannot choose them.
     """
 
-    momentum: float = 0.9
-    share: float = 0.05
+    momentum: Decay = 0.9
+    share: Fraction = 0.05
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
-        require(0 < self.share <= 1, "share", self.share, "must be in (0, 1]")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         is_sent, norm = _honest_messages(view)

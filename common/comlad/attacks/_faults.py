@@ -7,12 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import Fraction, NonNegativeInt, PositiveInt, Validated
 from comlad.estimators import StateVectors
 
 
 @dataclass(frozen=True, slots=True)
-class Crash:
+class Crash(Validated):
     """A crash-stop fault: the device stops replying from a given round on.
 
     The device stays connected, so networked rounds wait for it, by default for 10 s. Set [devices]
@@ -24,10 +24,7 @@ class Crash:
         since: The first round without a reply.
     """
 
-    since: int = 0
-
-    def __post_init__(self) -> None:
-        require(self.since >= 0, "since", self.since, "must be at least 0")
+    since: NonNegativeInt = 0
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         reason = f"since = {self.since} is after the last round, which is {rounds - 1}"
@@ -38,17 +35,14 @@ class Crash:
 
 
 @dataclass(frozen=True, slots=True)
-class _DelayedAttack:
+class _DelayedAttack(Validated):
     """An attack that uses a stale array; its state holds the recent arrays, keyed by round.
 
     Args:
         delay: The staleness of the model or vector, in rounds.
     """
 
-    delay: int = 1
-
-    def __post_init__(self) -> None:
-        require(self.delay >= 1, "delay", self.delay, "must be at least 1")
+    delay: PositiveInt = 1
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         reason = f"delay = {self.delay} is too long for a run of {rounds} rounds"
@@ -97,7 +91,7 @@ class Replay(_DelayedAttack):
 
 
 @dataclass(frozen=True, slots=True)
-class BitFlip:
+class BitFlip(Validated):
     """The device's own honest vector, with one bit flipped in each affected value.
 
     Xie et al., arXiv 1802.10116. Flipping the sign bit at rate 1 negates the vector, which Gorbunov
@@ -112,10 +106,7 @@ class BitFlip:
     """
 
     bit: Literal["sign", "any"] = "sign"
-    rate: float = 1.0
-
-    def __post_init__(self) -> None:
-        require(0 < self.rate <= 1, "rate", self.rate, "must be in (0, 1]")
+    rate: Fraction = 1.0
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         width = len(view.honest)

@@ -7,12 +7,12 @@ from numpy.typing import NDArray
 
 from comlad.attacks._honest_vectors import HonestVectors, unit
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import PositiveInt, Validated
 from comlad.estimators import StateVectors
 
 
 @dataclass(frozen=True, slots=True)
-class Mimic:
+class Mimic(Validated):
     """Mimic: all Byzantine devices copy one honest device, which over-weights that device's data.
 
     Karimireddy, He and Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing",
@@ -30,12 +30,9 @@ class Mimic:
         warmup: The number of rounds in which z is learned.
     """
 
-    warmup: int = 100
+    warmup: PositiveInt = 100
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(self.warmup >= 1, "warmup", self.warmup, "must be at least 1")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         z = self.next_state(view)["direction"]

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from comlad.attacks._honest_vectors import HonestVectors, unit
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import PositiveFloat, Validated
 
 # The precision of γ in the paper's released code.
 _PRECISION = 1e-5
@@ -18,7 +18,7 @@ _Predicate = Callable[[float], Any]
 
 
 @dataclass(frozen=True, slots=True)
-class MinMax:
+class MinMax(Validated):
     """Min-max: the largest perturbation that stays within the diameter of the honest vectors.
 
     Shejwalkar and Houmansadr, "Manipulating the Byzantine", NDSS 2021, Section IV. The attack sends
@@ -34,13 +34,9 @@ class MinMax:
     """
 
     direction: Literal["std", "unit", "sign"] = "std"
-    start: float | None = None
+    start: PositiveFloat | None = None
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        is_valid = self.start is None or 0 < self.start < np.inf
-        require(is_valid, "start", self.start, "must be a positive number")
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         return view.honest_vectors.cached(self, lambda: self._vector(view.honest_vectors))

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import FiniteFloat, NonNegativeFloat, Validated
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class Zero:
 
 
 @dataclass(frozen=True, slots=True)
-class Constant:
+class Constant(Validated):
     """The same value in every coordinate (released code of DRACO, Chen et al., ICML 2018).
 
     Attacker knowledge: none.
@@ -31,10 +31,7 @@ class Constant:
         value: The value to send.
     """
 
-    value: float = -100.0
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.value), "value", self.value, "must be a finite number")
+    value: FiniteFloat = -100.0
 
     def __call__(self, view: View) -> NDArray[np.float64]:
         return np.full_like(view.honest, self.value)
@@ -57,7 +54,7 @@ class NonFinite:
 
 
 @dataclass(frozen=True, slots=True)
-class Gaussian:
+class Gaussian(Validated):
     """Gaussian noise, alone or added to the honest vector (Blanchard et al., NeurIPS 2017).
 
     Each Byzantine device draws its own noise from N(0, σ²I).
@@ -70,13 +67,9 @@ class Gaussian:
         relative: If true, σ is in units of the honest vector's root mean square.
     """
 
-    deviation: float = 10.0
+    deviation: NonNegativeFloat = 10.0
     around: Literal["zero", "own"] = "zero"
     relative: bool = True
-
-    def __post_init__(self) -> None:
-        is_valid = 0 <= self.deviation < np.inf
-        require(is_valid, "deviation", self.deviation, "must be finite and at least 0")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.deviation > 0 or self.around == "zero":

@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 from comlad.aggregation import Aggregation, Context
 from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._protocol import View
-from comlad.config import error_context, require
+from comlad.config import NonNegativeInt, PositiveInt, Validated, error_context, require
 
 # The constants of ByzFL's line search.
 _FIRST_STEP, _CONTRACTION = 10.0, 0.8
 
 
 @dataclass(frozen=True, slots=True)
-class _OptimalAttack(ABC):
+class _OptimalAttack(Validated, ABC):
     """A line search for the factor τ that moves the aggregate farthest from the honest mean.
 
     Args:
@@ -32,20 +32,15 @@ class _OptimalAttack(ABC):
     """
 
     aggregator: Aggregation
-    f: int
-    tolerate: int | None = None
-    evaluations: int = 20
+    f: NonNegativeInt
+    tolerate: NonNegativeInt | None = None
+    evaluations: PositiveInt = 20
 
     uses_honest_vectors = True
 
     @abstractmethod
     def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
         """The message for a factor, shape (width,)."""
-
-    def __post_init__(self) -> None:
-        require(self.f >= 0, "f", self.f, "must be at least 0")
-        require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")
-        require(self.evaluations >= 1, "evaluations", self.evaluations, "must be at least 1")
 
     def check(self, devices: int) -> None:
         require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")

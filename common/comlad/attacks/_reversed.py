@@ -8,14 +8,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import Decay, FiniteFloat, NonNegativeInt, Validated, require
 
 # Keeps the attack's norm below an honest norm even after rounding to float32.
 _MARGIN = 1 - 1e-6
 
 
 @dataclass(frozen=True, slots=True)
-class SignFlip:
+class SignFlip(Validated):
     """An honest vector times a negative factor (LAD, Section VII).
 
     LAD flips the device's own vector, as do Gorbunov et al. (Byz-VR-MARINA, ICLR 2023), who call it
@@ -31,11 +31,8 @@ class SignFlip:
             vector.
     """
 
-    factor: float = -2.0
+    factor: FiniteFloat = -2.0
     target: Literal["own", "mean", "random"] = "own"
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.factor), "factor", self.factor, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.factor != 1 else "factor = 1 flips nothing; try factor = -2"
@@ -82,7 +79,7 @@ class GradientAscent:
 
 
 @dataclass(frozen=True, slots=True)
-class InnerProductManipulation:
+class InnerProductManipulation(Validated):
     """Inner product manipulation (IPM): −ε times the mean of the honest vectors.
 
     Xie, Koyejo and Gupta, "Fall of Empires", UAI 2019, arXiv 1903.03936. The goal is a negative
@@ -96,12 +93,9 @@ class InnerProductManipulation:
         epsilon: ε, the strength of the attack.
     """
 
-    epsilon: float = 0.1
+    epsilon: FiniteFloat = 0.1
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.epsilon), "epsilon", self.epsilon, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.epsilon != -1 else "epsilon = -1 sends the honest mean; try 0.1"
@@ -111,7 +105,7 @@ class InnerProductManipulation:
 
 
 @dataclass(frozen=True, slots=True)
-class FallOfEmpires:
+class FallOfEmpires(Validated):
     """Fall of Empires (FOE): 1 − τ times the mean of the honest vectors.
 
     This is `ipm` with ε = τ − 1, in the notation of later papers. Note that ByzFL's τ is the ε of
@@ -123,12 +117,9 @@ class FallOfEmpires:
         tau: τ; values above 1 reverse the mean.
     """
 
-    tau: float = 1.1
+    tau: FiniteFloat = 1.1
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.tau), "tau", self.tau, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.tau != 0 else "tau = 0 sends the honest mean; use a value above 1"
@@ -138,7 +129,7 @@ class FallOfEmpires:
 
 
 @dataclass(frozen=True, slots=True)
-class NormHiding:
+class NormHiding(Validated):
     """The reversed honest mean, with the largest norm that survives norm thresholding.
 
     `norm-thresholding` (Ghosh et al., arXiv 1911.09721) keeps the k = ⌈(1 − β) n⌉ vectors with the
@@ -153,14 +144,10 @@ class NormHiding:
         f: The number of Byzantine devices (default: the number in the run).
     """
 
-    beta: float = 0.2
-    f: int | None = None
+    beta: Decay = 0.2
+    f: NonNegativeInt | None = None
 
     uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        require(0 <= self.beta < 1, "beta", self.beta, "must be in [0, 1)")
-        require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
 
     def check(self, devices: int) -> None:
         f = self.f or 0

@@ -4,12 +4,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from comlad.config import read_fields, require, write_fields
+from comlad.config import (
+    NonNegativeInt,
+    PositiveInt,
+    Probability,
+    Validated,
+    read_fields,
+    require,
+    write_fields,
+)
 from comlad.rng import Purpose, device_generator
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class Schedule(Validated):
     """The table [attack] schedule. A device attacks only if all conditions hold.
 
     Args:
@@ -20,20 +28,18 @@ class Schedule:
         probability: The probability that a device attacks in a round.
     """
 
-    first: int = 0
+    first: NonNegativeInt = 0
     last: int | None = None
     rounds: tuple[int, ...] | None = None
-    turns: int = 1
-    probability: float = 1.0
+    turns: PositiveInt = 1
+    probability: Probability = 1.0
 
     def __post_init__(self) -> None:
-        require(self.first >= 0, "first", self.first, "must be at least 0")
+        Validated.__post_init__(self)
         is_ordered = self.last is None or self.last >= self.first
         require(is_ordered, "last", self.last, f"must be at least first = {self.first}")
         are_rounds = self.rounds is None or min(self.rounds, default=-1) >= 0
         require(are_rounds, "rounds", self.rounds, "must be one or more rounds, counted from 0")
-        require(self.turns >= 1, "turns", self.turns, "must be at least 1")
-        require(0 <= self.probability <= 1, "probability", self.probability, "must be in [0, 1]")
 
     def is_active(self, round: int, device: int, key: bytes) -> bool:
         """Return True if a device with the random key `key` attacks in a round."""

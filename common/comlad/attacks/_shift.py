@@ -10,7 +10,7 @@ from comlad.aggregation import Aggregation
 from comlad.attacks._honest_vectors import unit
 from comlad.attacks._optimal import aggregator_effect
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import FiniteFloat, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
 
 Vector = NDArray[np.float64]
@@ -19,7 +19,7 @@ _FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `ada
 
 
 @dataclass(frozen=True, slots=True)
-class Shift:
+class Shift(Validated):
     """The honest mean, shifted in a mixture of directions: M + size · r · p/‖p‖.
 
     This family of attacks is comlad's own. A study's `search` finds its strongest member. M
@@ -45,31 +45,27 @@ class Shift:
             in the run).
     """
 
-    size: float = 1.0
-    mean: float = 1.0
-    deviation: float = 0.0
-    own: float = 0.0
-    model: float = 0.0
-    shortest: float = 0.0
-    noise: float = 0.0
+    size: PositiveFloat = 1.0
+    mean: FiniteFloat = 1.0
+    deviation: FiniteFloat = 0.0
+    own: FiniteFloat = 0.0
+    model: FiniteFloat = 0.0
+    shortest: FiniteFloat = 0.0
+    noise: FiniteFloat = 0.0
     signs: bool = False
     adapt: bool = False
     aggregator: Aggregation | None = None
-    tolerate: int | None = None
+    tolerate: NonNegativeInt | None = None
 
     DIRECTIONS = ("mean", "deviation", "own", "model", "shortest", "noise")
     uses_honest_vectors = True
 
     def __post_init__(self) -> None:
-        require(0 < self.size < np.inf, "size", self.size, "must be a positive number")
-        weights = [getattr(self, name) for name in self.DIRECTIONS]
-        for name, weight in zip(self.DIRECTIONS, weights, strict=True):
-            require(np.isfinite(weight), name, weight, "must be a finite number")
-        if not any(weights):
+        Validated.__post_init__(self)
+        if not any(getattr(self, name) for name in self.DIRECTIONS):
             raise ConfigError(f"one of {', '.join(self.DIRECTIONS)} must be nonzero", key="mean")
         if self.adapt and self.aggregator is None:
             raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
-        require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")
 
     def __call__(self, view: View) -> Vector:
         if self.own:  # each Byzantine device then sends a different vector

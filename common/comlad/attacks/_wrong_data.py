@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.config import FiniteFloat, Validated
 from comlad.errors import ConfigError
 from comlad.problems import LabelledObjective, Objective
 
@@ -63,7 +63,7 @@ class WrongTask:
 
 
 @dataclass(frozen=True, slots=True)
-class PartialCorruption:
+class PartialCorruption(Validated):
     """The coded vector with one of its d gradients corrupted.
 
     One randomly chosen gradient is scaled before encoding. With d = 1, this scales the whole
@@ -75,12 +75,9 @@ class PartialCorruption:
         factor: The multiplier of the corrupted gradient.
     """
 
-    factor: float = -2.0
+    factor: FiniteFloat = -2.0
 
     uses_gradients = True
-
-    def __post_init__(self) -> None:
-        require(np.isfinite(self.factor), "factor", self.factor, "must be a finite number")
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.factor != 1 else "factor = 1 sends the honest vector; try factor = -2"

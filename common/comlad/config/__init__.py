@@ -32,6 +32,17 @@ from comlad.config._plugin_files import (
     referenced_files,
     without_directories,
 )
+from comlad.config._ranges import (
+    Decay,
+    FiniteFloat,
+    Fraction,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    Probability,
+    Validated,
+)
 from comlad.config._registry import Registry, has_shortcut, replaces_only
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
@@ -42,10 +53,19 @@ __all__ = [
     "SERVER",
     "SERVER_NAME",
     "WATCHER",
+    "Decay",
+    "FiniteFloat",
+    "Fraction",
     "Keys",
+    "NonNegativeFloat",
+    "NonNegativeInt",
     "OptionParser",
     "PeerIdentity",
+    "PositiveFloat",
+    "PositiveInt",
+    "Probability",
     "Registry",
+    "Validated",
     "add_change_options",
     "check_address",
     "error_context",

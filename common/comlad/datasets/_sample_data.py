@@ -9,7 +9,7 @@ from typing import ClassVar, Literal, Self, TypeGuard
 
 import numpy as np
 
-from comlad.config import require
+from comlad.config import NonNegativeInt, PositiveFloat, Probability, Validated, require
 from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import (
     Encoding,
@@ -33,7 +33,7 @@ _MAX_CLASSES = 10**6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SampleData:
+class SampleData(Validated):
     """The base class of problems that train on samples.
 
     Args:
@@ -110,12 +110,12 @@ class SampleData:
     split: SplitKind | None = None
     split_among: Literal["honest", "all"] | None = None
     weights: Literal["equal", "samples", "scaled"] | None = None
-    alpha: float = 0.5
-    similarity: float = 0.5
+    alpha: PositiveFloat = 0.5
+    similarity: Probability = 0.5
     sizes: tuple[int, ...] | None = None
     held_out: float | None = None
     standardize: bool | Literal["test"] | None = None
-    data_seed: int | None = None
+    data_seed: NonNegativeInt | None = None
     classes: int | tuple[int | str, ...] | None = None
     class_weights: Literal["balanced"] | tuple[float, ...] | None = None
     test: str | None = None
@@ -126,11 +126,9 @@ class SampleData:
     label_scale: tuple[float, ...] | None = None
 
     def __post_init__(self) -> None:
-        require(0 < self.alpha < np.inf, "alpha", self.alpha, "must be a positive number")
-        require(0 <= self.similarity <= 1, "similarity", self.similarity, "must be from 0 to 1")
+        Validated.__post_init__(self)
         held_out = self.held_out_fraction
         require(0 < held_out < 1, "held_out", held_out, "must be between 0 and 1")
-        require((self.data_seed or 0) >= 0, "data_seed", self.data_seed, "must be at least 0")
         if self.standardize == "test" and not self.test:
             raise _conflict("standardize", '= "test" requires a test set; set the key test')
         self._check_classes()

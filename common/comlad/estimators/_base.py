@@ -2,7 +2,7 @@
 
 from typing import ClassVar, Literal, Self
 
-from comlad.config import require
+from comlad.config import Fraction, Validated
 from comlad.errors import ConfigError
 from comlad.estimators._protocol import (
     CompressionBounds,
@@ -119,15 +119,12 @@ class ErrorFeedbackEstimator(ReplicatedEstimator):
         return target - state.get(ESTIMATE, 0.0), state
 
 
-class ErrorFeedbackMomentum(ErrorFeedbackEstimator):
+class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
     """Error feedback whose target is a momentum; η is the weight of the new gradient."""
 
     __slots__ = ()
 
-    eta: float
-
-    def __post_init__(self) -> None:
-        check_fraction("eta", self.eta)
+    eta: Fraction
 
     def _average(self, new: Vector, state: StateVectors, name: str, elapsed: int) -> Vector:
         """The named momentum after adding a new vector."""
@@ -144,11 +141,6 @@ class ErrorFeedbackMomentum(ErrorFeedbackEstimator):
 def _sum(decoded: Vector, state: StateVectors) -> Vector:
     """g_i + c_i; device and server both call this, so that their copies agree."""
     return state.get(ESTIMATE, 0.0) + decoded
-
-
-def check_fraction(key: str, value: float | None) -> None:
-    """Raise ConfigError unless a parameter is None or in (0, 1]."""
-    require(value is None or 0 < value <= 1, key, value, "must be above 0 and at most 1")
 
 
 def require_unbiased(bounds: CompressionBounds, advice: str) -> None:

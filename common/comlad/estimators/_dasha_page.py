@@ -3,13 +3,8 @@
 from dataclasses import dataclass, replace
 from typing import ClassVar, Self
 
-from comlad.estimators._base import (
-    ESTIMATE,
-    ReplicatedEstimator,
-    check_fraction,
-    require_delta,
-    require_fraction,
-)
+from comlad.config import Fraction, Validated
+from comlad.estimators._base import ESTIMATE, ReplicatedEstimator, require_delta, require_fraction
 from comlad.estimators._protocol import (
     LAST_MODEL,
     CompressionBounds,
@@ -24,7 +19,7 @@ _TARGET = "target"  # h_i of the last message, unless an attack replaced it
 
 
 @dataclass(frozen=True, slots=True)
-class ByzDashaPage(ReplicatedEstimator):
+class ByzDashaPage(ReplicatedEstimator, Validated):
     """Compressed differences of PAGE gradients with momentum (Byz-DASHA-PAGE).
 
     Rammal, Gruntkowska, Fedin, Gorbunov and Richtárik, AISTATS 2024, arXiv 2310.09804, after
@@ -43,15 +38,11 @@ class ByzDashaPage(ReplicatedEstimator):
         eta: a, the weight of the new correction g_i − h_i (default: 1/(2δ + 1)).
     """
 
-    probability: float | None = None
-    eta: float | None = None
+    probability: Fraction | None = None
+    eta: Fraction | None = None
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
     uses_last_model: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        check_fraction("probability", self.probability)
-        check_fraction("eta", self.eta)
 
     @property
     def full_round_probability(self) -> float:

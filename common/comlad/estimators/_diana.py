@@ -3,7 +3,8 @@
 from dataclasses import dataclass, replace
 from typing import ClassVar, Self
 
-from comlad.estimators._base import BaseEstimator, check_fraction, require_delta
+from comlad.config import Fraction, Validated
+from comlad.estimators._base import BaseEstimator, require_delta
 from comlad.estimators._protocol import (
     CompressionBounds,
     ServerContext,
@@ -16,7 +17,7 @@ _SHIFT = "shift"  # h_i
 
 
 @dataclass(frozen=True, slots=True)
-class Diana(BaseEstimator):
+class Diana(BaseEstimator, Validated):
     """Compress the difference between the gradient and a learned shift (DIANA).
 
     Mishchenko, Gorbunov, Takáč and Richtárik, arXiv 1901.09269. With robust aggregation of
@@ -30,13 +31,10 @@ class Diana(BaseEstimator):
         rate: α (default: 1/(1 + δ)).
     """
 
-    rate: float | None = None
+    rate: Fraction | None = None
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=1)
     replicated: ClassVar[tuple[str, ...]] = (_SHIFT,)
-
-    def __post_init__(self) -> None:
-        check_fraction("rate", self.rate)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         delta = require_delta(bounds, "diana")

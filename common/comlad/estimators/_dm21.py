@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
+from comlad.config import Fraction
 from comlad.estimators._base import ESTIMATE, ErrorFeedbackMomentum, Start
 from comlad.estimators._protocol import LAST_MODEL, LocalGradient, StateSize, StateVectors, Vector
 
@@ -29,7 +30,7 @@ class ByzDm21(ErrorFeedbackMomentum):
             gradient, which is sent uncompressed.
     """
 
-    eta: float = 0.1
+    eta: Fraction = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=3)
@@ -64,7 +65,7 @@ class ByzVrDm21(ErrorFeedbackMomentum):
             gradient, which is sent uncompressed.
     """
 
-    eta: float = 0.1
+    eta: Fraction = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar, Literal, Self
 
-from comlad.config import require
+from comlad.config import Probability, Validated
 from comlad.estimators._base import BaseEstimator, require_contractive
 from comlad.estimators._protocol import (
     CompressionBounds,
@@ -17,7 +17,7 @@ _ERROR = "error"  # e_i
 
 
 @dataclass(frozen=True, slots=True)
-class Ef14(BaseEstimator):
+class Ef14(BaseEstimator, Validated):
     """Add the compression error of the last message to the next update (EF14).
 
     Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019, arXiv 1901.09847:
@@ -42,13 +42,10 @@ class Ef14(BaseEstimator):
             optimizer starts.
     """
 
-    decay: float = 1.0
+    decay: Probability = 1.0
     into: Literal["update", "model"] = "update"
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
-
-    def __post_init__(self) -> None:
-        require(0 <= self.decay <= 1, "decay", self.decay, "must be from 0 to 1")
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         require_contractive(bounds)

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
+from comlad.config import Fraction
 from comlad.estimators._base import ESTIMATE, ErrorFeedbackEstimator, ErrorFeedbackMomentum, Start
 from comlad.estimators._protocol import LocalGradient, StateSize, StateVectors, Vector
 
@@ -42,7 +43,7 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
             which is sent uncompressed.
     """
 
-    eta: float = 0.1
+    eta: Fraction = 0.1
     start: Start = "cold"
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=2)

@@ -5,7 +5,8 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from comlad.estimators._base import BaseEstimator, check_fraction, require_delta, require_fraction
+from comlad.config import Fraction, Validated
+from comlad.estimators._base import BaseEstimator, require_delta, require_fraction
 from comlad.estimators._protocol import (
     LAST_MODEL,
     CompressionBounds,
@@ -18,7 +19,7 @@ from comlad.estimators._protocol import (
 
 
 @dataclass(frozen=True, slots=True)
-class ByzVrMarina(BaseEstimator):
+class ByzVrMarina(BaseEstimator, Validated):
     """Compressed gradient differences, with uncompressed gradients in some rounds (Byz-VR-MARINA).
 
     Gorbunov, Horváth, Richtárik and Gidel, ICLR 2023, arXiv 2206.00529. With probability p,
@@ -33,14 +34,11 @@ class ByzVrMarina(BaseEstimator):
             communication and the computation.
     """
 
-    probability: float | None = None
+    probability: Fraction | None = None
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
     uses_last_model: ClassVar[bool] = True
     uses_previous: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        check_fraction("probability", self.probability)
 
     @property
     def full_round_probability(self) -> float:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from comlad.config import require
+from comlad.config import Decay, Validated
 from comlad.estimators._base import (
     BaseEstimator,
     Start,
@@ -24,7 +24,7 @@ _MOMENTUM = "momentum"  # m_i
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerMomentum(BaseEstimator):
+class WorkerMomentum(BaseEstimator, Validated):
     """Compress a momentum of the device's gradients (worker momentum).
 
     Karimireddy, He and Jaggi, ICML 2021, arXiv 2012.10333; Farhadkhani et al., ICML 2022,
@@ -41,14 +41,11 @@ class WorkerMomentum(BaseEstimator):
         start: "warm", as above; or "cold": m_i starts at 0, as in ByzFL.
     """
 
-    momentum: float = 0.9
+    momentum: Decay = 0.9
     biased: bool = False
     start: Start = "warm"
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
-
-    def __post_init__(self) -> None:
-        _check_beta(self.momentum)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
@@ -63,7 +60,7 @@ class WorkerMomentum(BaseEstimator):
 
 
 @dataclass(frozen=True, slots=True)
-class RoSdhb(BaseEstimator):
+class RoSdhb(BaseEstimator, Validated):
     """Sparsify gradients with a shared mask, and keep the momenta on the server (RoSDHB).
 
     Gupta, Honsell, Xu, Gupta and Neglia, AISTATS 2026, arXiv 2508.17129:
@@ -77,12 +74,9 @@ class RoSdhb(BaseEstimator):
         momentum: β, the weight of earlier gradients.
     """
 
-    momentum: float = 0.9
+    momentum: Decay = 0.9
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=0)
-
-    def __post_init__(self) -> None:
-        _check_beta(self.momentum)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         advice = 'use random-sparsification with index = "common"'
@@ -97,10 +91,6 @@ class RoSdhb(BaseEstimator):
     ) -> tuple[Vector, StateVectors]:
         momentum = _average(self.momentum, state.get(_MOMENTUM, 0.0), decoded)
         return momentum, {_MOMENTUM: momentum}
-
-
-def _check_beta(beta: float) -> None:
-    require(0 <= beta < 1, "momentum", beta, "must be at least 0 and below 1")
 
 
 def _average(beta: float, momentum: Vector | float, new: Vector) -> Vector:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from comlad.config import require
+from comlad.config import PositiveInt, Validated, require
 from comlad.datasets import sample_data
 from comlad.engine import RoundPlan, ServerState
 from comlad.errors import ConfigError
@@ -16,7 +16,7 @@ _DISTANCES = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluation:
+class Evaluation(Validated):
     """The [evaluation] table.
 
     Args:
@@ -38,24 +38,19 @@ class Evaluation:
             attack plants it (default: the trigger of [attack]).
     """
 
-    every: int | None = None
+    every: PositiveInt | None = None
     samples: int | Literal["all"] | None = None
     gradients: bool = False
-    distances: int | None = None
+    distances: PositiveInt | None = None
     minimize: str | None = None
     maximize: str | None = None
-    patience: int | None = None
+    patience: PositiveInt | None = None
     min_delta: float | None = None
     trigger: Trigger | None = None
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         samples = self.samples
-        for key, rounds in (
-            ("every", self.every),
-            ("distances", self.distances),
-            ("patience", self.patience),
-        ):
-            require(rounds is None or rounds >= 1, key, rounds, "must be at least 1")
         valid = not isinstance(samples, int) or samples >= 1
         require(valid, "samples", samples, 'must be at least 1 or "all"')
         is_one = self.minimize is None or self.maximize is None

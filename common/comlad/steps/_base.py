@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from math import cos, inf, pi
+from math import cos, pi
 from typing import Self
 
-from comlad.config import require
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveFloat, Validated, require
 
 # The number of coordinates that a step updates at a time, so that temporaries stay in the cache.
 _BLOCK = 2**15
@@ -16,7 +16,7 @@ ENDED_SCHEDULE = (
 
 
 @dataclass(frozen=True, slots=True)
-class ScheduledStep:
+class ScheduledStep(Validated):
     """A step with a learning rate γ_t in round t = 0, 1, …; the schedules can be combined.
 
     Args:
@@ -29,22 +29,19 @@ class ScheduledStep:
         warmup: The number of rounds in which γ_t rises linearly from γ / warmup to γ.
     """
 
-    learning_rate: float
-    decay: float = 0.0
+    learning_rate: PositiveFloat
+    decay: NonNegativeFloat = 0.0
     milestones: tuple[int, ...] = ()
-    factor: float = 0.1
+    factor: PositiveFloat = 0.1
     cosine: bool | int = False
-    warmup: int = 0
+    warmup: NonNegativeInt = 0
 
     def __post_init__(self) -> None:
-        rate, decay, first = self.learning_rate, self.decay, min(self.milestones, default=1)
-        require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
-        require(0 <= decay < inf, "decay", decay, "must be finite and at least 0")
+        Validated.__post_init__(self)
+        first = min(self.milestones, default=1)
         require(first >= 1, "milestones", list(self.milestones), "must all be at least 1")
-        require(0 < self.factor < inf, "factor", self.factor, "must be a positive number")
         requirement = "must be true, false or a positive number of rounds"
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
-        require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
 
     def resolved(self, rounds: int) -> Self:
         if self.cosine is True:
@@ -70,13 +67,3 @@ class ScheduledStep:
 def blocks(dimension: int) -> Iterator[slice]:
     """Split `dimension` coordinates into consecutive cache-sized slices."""
     return (slice(start, start + _BLOCK) for start in range(0, dimension, _BLOCK))
-
-
-def check_adam(beta1: float, beta2: float, epsilon: float) -> None:
-    for key, beta in (("beta1", beta1), ("beta2", beta2)):
-        require(0 <= beta < 1, key, beta, "must be in [0, 1)")
-    require(0 < epsilon < inf, "epsilon", epsilon, "must be a positive number")
-
-
-def check_weight_decay(decay: float) -> None:
-    require(0 <= decay < inf, "weight_decay", decay, "must be finite and at least 0")

@@ -4,20 +4,30 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
-from math import inf, sqrt
+from math import sqrt
 from typing import Any
 
 from numpy.typing import NDArray
 
-from comlad.config import NEEDS_PYTORCH, read_fields, require, unknown, write_fields
+from comlad.config import (
+    NEEDS_PYTORCH,
+    Decay,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    Validated,
+    read_fields,
+    unknown,
+    write_fields,
+)
 from comlad.errors import ConfigError
-from comlad.steps._base import blocks, check_adam, check_weight_decay
+from comlad.steps._base import blocks
 
 Vector = NDArray[Any]  # with the objective's dtype
 
 
 @dataclass(frozen=True, slots=True)
-class Optimizer(ABC):
+class Optimizer(Validated, ABC):
     """A local optimizer, configured by the table [local] optimizer.
 
     Args:
@@ -27,17 +37,10 @@ class Optimizer(ABC):
         weight_decay: λ, for all parameters.
     """
 
-    learning_rate: float
-    warmup: int = 0
-    clip: float = 0.0
-    weight_decay: float = 0.0
-
-    def __post_init__(self) -> None:
-        rate = self.learning_rate
-        require(0 < rate < inf, "learning_rate", rate, "must be a positive number")
-        require(self.warmup >= 0, "warmup", self.warmup, "must be at least 0")
-        require(0 <= self.clip < inf, "clip", self.clip, "must be finite and at least 0")
-        check_weight_decay(self.weight_decay)
+    learning_rate: PositiveFloat
+    warmup: NonNegativeInt = 0
+    clip: NonNegativeFloat = 0.0
+    weight_decay: NonNegativeFloat = 0.0
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
@@ -88,14 +91,10 @@ class LocalAdamW(Optimizer):
         epsilon: ε, for numerical stability.
     """
 
-    weight_decay: float = 0.01
-    beta1: float = 0.9
-    beta2: float = 0.999
-    epsilon: float = 1e-8
-
-    def __post_init__(self) -> None:
-        Optimizer.__post_init__(self)
-        check_adam(self.beta1, self.beta2, self.epsilon)
+    weight_decay: NonNegativeFloat = 0.01
+    beta1: Decay = 0.9
+    beta2: Decay = 0.999
+    epsilon: PositiveFloat = 1e-8
 
     def load(self) -> None:
         try:
@@ -137,11 +136,7 @@ class LocalSgd(Optimizer):
         momentum: µ in m ← µ m + g + λ x,  x ← x − γ m.
     """
 
-    momentum: float = 0.0
-
-    def __post_init__(self) -> None:
-        Optimizer.__post_init__(self)
-        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
+    momentum: Decay = 0.0
 
     @property
     def moment_names(self) -> tuple[str, ...]:

@@ -5,10 +5,10 @@ from math import sqrt
 
 import numpy as np
 
-from comlad.config import require
+from comlad.config import Decay, NonNegativeFloat, PositiveFloat
 from comlad.errors import ConfigError
 from comlad.process.memory import recycled
-from comlad.steps._base import ScheduledStep, blocks, check_adam, check_weight_decay
+from comlad.steps._base import ScheduledStep, blocks
 from comlad.steps._protocol import StepState, Vector
 
 _MOMENTUM = "momentum"  # m
@@ -31,16 +31,14 @@ class Sgd(ScheduledStep):
         weight_decay: λ.
     """
 
-    momentum: float = 0.0
+    momentum: Decay = 0.0
     nesterov: bool = False
-    weight_decay: float = 0.0
+    weight_decay: NonNegativeFloat = 0.0
 
     def __post_init__(self) -> None:
         ScheduledStep.__post_init__(self)
-        require(0 <= self.momentum < 1, "momentum", self.momentum, "must be in [0, 1)")
         if self.nesterov and not self.momentum:
             raise ConfigError("nesterov requires momentum > 0", key="nesterov", code="conflict")
-        check_weight_decay(self.weight_decay)
 
     @property
     def is_plain(self) -> bool:
@@ -94,15 +92,10 @@ class Adam(ScheduledStep):
         weight_decay: λ.
     """
 
-    beta1: float = 0.9
-    beta2: float = 0.999
-    epsilon: float = 1e-8
-    weight_decay: float = 0.0
-
-    def __post_init__(self) -> None:
-        ScheduledStep.__post_init__(self)
-        check_adam(self.beta1, self.beta2, self.epsilon)
-        check_weight_decay(self.weight_decay)
+    beta1: Decay = 0.9
+    beta2: Decay = 0.999
+    epsilon: PositiveFloat = 1e-8
+    weight_decay: NonNegativeFloat = 0.0
 
     def __call__(
         self,
