@@ -7,14 +7,16 @@ from comlad.estimators._base import (
     learns_from_messages,
     sends_gradients,
 )
-from comlad.estimators._dasha_page import ByzDashaPage
-from comlad.estimators._diana import Diana
-from comlad.estimators._dm21 import ByzDm21, ByzVrDm21
-from comlad.estimators._ef14 import Ef14, keeps_own_model, start_model
-from comlad.estimators._ef21 import Ef21, Ef21Sgdm
-from comlad.estimators._marina import ByzVrMarina
-from comlad.estimators._momentum import RoSdhb, WorkerMomentum
-from comlad.estimators._plain import Plain
+from comlad.estimators._error_feedback import (
+    ByzDm21,
+    ByzVrDm21,
+    Ef14,
+    Ef21,
+    Ef21Sgdm,
+    keeps_own_model,
+    start_model,
+)
+from comlad.estimators._momentum import Plain, RoSdhb, WorkerMomentum
 from comlad.estimators._protocol import (
     LAST_MODEL,
     CompressionBounds,
@@ -26,6 +28,7 @@ from comlad.estimators._protocol import (
     Vector,
     fingerprint,
 )
+from comlad.estimators._variance_reduction import ByzDashaPage, ByzVrMarina, Diana
 
 __all__ = [
     "ESTIMATE",

@@ -1,13 +1,11 @@
 """Base classes of gradient estimators, and the checks of their compressors."""
 
-from typing import ClassVar, Literal, Self
+from typing import ClassVar, Literal
 
-from comlad.config import Fraction, Validated
 from comlad.errors import ConfigError
 from comlad.estimators._protocol import (
     CompressionBounds,
     Estimator,
-    LocalGradient,
     ServerContext,
     StateSize,
     StateVectors,
@@ -20,63 +18,25 @@ ESTIMATE = "estimate"  # g_i
 Start = Literal["cold", "warm"]
 
 
-class BaseEstimator:
-    """A stateless estimator that sends the gradient itself and accepts any compressor."""
-
-    __slots__ = ()
-
-    state_size: ClassVar[StateSize] = StateSize()
-    replicated: ClassVar[tuple[str, ...]] = ()
-    uses_last_model: ClassVar[bool] = False
-    uses_previous: ClassVar[bool] = False
-
-    @property
-    def full_round_probability(self) -> float:
-        return 0.0
-
-    def resolved(self, bounds: CompressionBounds) -> Self:
-        return self
-
-    def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
-        return False
-
-    def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        return local.gradient, state
-
-    def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        return target, state
-
-    def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
-        return state
-
-    def reconstruct(
-        self, decoded: Vector, state: StateVectors, context: ServerContext
-    ) -> tuple[Vector, StateVectors]:
-        return decoded, state
-
-    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        return {}
-
-
 def learns_from_messages(estimator: Estimator) -> bool:
     """Return True if a device's state depends on its compressed messages."""
-    return type(estimator).commit is not BaseEstimator.commit
+    return type(estimator).commit is not Estimator.commit
 
 
 def aggregates_messages(estimator: Estimator) -> bool:
     """Return True if the aggregator receives the decoded messages unchanged."""
-    return type(estimator).reconstruct is BaseEstimator.reconstruct
+    return type(estimator).reconstruct is Estimator.reconstruct
 
 
 def sends_gradients(estimator: Estimator) -> bool:
     """Return True if devices send compressed gradients and keep no state."""
     methods = ("sends_uncompressed", "update", "residual", "commit")
     return not estimator.state_size.device and all(
-        getattr(type(estimator), name) is getattr(BaseEstimator, name) for name in methods
+        getattr(type(estimator), name) is getattr(Estimator, name) for name in methods
     )
 
 
-class ReplicatedEstimator(BaseEstimator):
+class ReplicatedEstimator(Estimator):
     """Device and server both keep an estimate g_i, and both add each decoded message to it."""
 
     __slots__ = ()
@@ -95,47 +55,6 @@ class ReplicatedEstimator(BaseEstimator):
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
         return {ESTIMATE: server_state[ESTIMATE]}
-
-
-class ErrorFeedbackEstimator(ReplicatedEstimator):
-    """EF21's error feedback (Richtárik, Sokolov and Fatkhullin, NeurIPS 2021, arXiv 2106.05203).
-
-    c_i = C(target − g_i), and g_i ← g_i + c_i at device and server. The methods differ in
-    their target.
-    """
-
-    __slots__ = ()
-
-    start: Start
-
-    def resolved(self, bounds: CompressionBounds) -> Self:
-        require_contractive(bounds)
-        return self
-
-    def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
-        return first and self.start == "warm"
-
-    def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        return target - state.get(ESTIMATE, 0.0), state
-
-
-class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
-    """Error feedback whose target is a momentum; η is the weight of the new gradient."""
-
-    __slots__ = ()
-
-    eta: Fraction
-
-    def _average(self, new: Vector, state: StateVectors, name: str, elapsed: int) -> Vector:
-        """The named momentum after adding a new vector."""
-        if self.start == "warm" and name not in state:
-            return new
-        eta = self._eta_after(elapsed)
-        return (1 - eta) * state.get(name, 0.0) + eta * new
-
-    def _eta_after(self, elapsed: int) -> float:
-        """The weight of a new vector that stands for several rounds."""
-        return self.eta if elapsed == 1 else 1 - (1 - self.eta) ** elapsed  # 1 − (1 − η) rounds
 
 
 def _sum(decoded: Vector, state: StateVectors) -> Vector:

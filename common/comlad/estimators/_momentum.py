@@ -1,11 +1,10 @@
-"""Per-device momentum without error feedback, kept on the device or on the server."""
+"""Estimators without error feedback: the gradient itself, or its momentum on either side."""
 
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from comlad.config import Decay, Validated
 from comlad.estimators._base import (
-    BaseEstimator,
     Start,
     compressor_conflict,
     require_compensated,
@@ -13,6 +12,7 @@ from comlad.estimators._base import (
 )
 from comlad.estimators._protocol import (
     CompressionBounds,
+    Estimator,
     LocalGradient,
     ServerContext,
     StateSize,
@@ -24,7 +24,27 @@ _MOMENTUM = "momentum"  # m_i
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerMomentum(BaseEstimator, Validated):
+class Plain(Estimator):
+    """Compress the coded gradient itself, without state (LAD, Algorithms 1 and 2).
+
+    Com-LAD's theory requires an unbiased compressor (Definition 2), because nothing that the
+    compressor drops is sent later. With a local optimizer this is DiLoCo.
+
+    Args:
+        biased: Accept a biased compressor anyway, for example to use naive top-k SGD as a
+            baseline for error feedback.
+    """
+
+    biased: bool = False
+
+    def resolved(self, bounds: CompressionBounds) -> Self:
+        if not self.biased:
+            require_compensated(bounds)
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerMomentum(Estimator, Validated):
     """Compress a momentum of the device's gradients (worker momentum).
 
     Karimireddy, He and Jaggi, ICML 2021, arXiv 2012.10333; Farhadkhani et al., ICML 2022,
@@ -60,7 +80,7 @@ class WorkerMomentum(BaseEstimator, Validated):
 
 
 @dataclass(frozen=True, slots=True)
-class RoSdhb(BaseEstimator, Validated):
+class RoSdhb(Estimator, Validated):
     """Sparsify gradients with a shared mask, and keep the momenta on the server (RoSDHB).
 
     Gupta, Honsell, Xu, Gupta and Neglia, AISTATS 2026, arXiv 2508.17129:

@@ -3,7 +3,7 @@
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 from numpy.typing import NDArray
 
@@ -17,12 +17,7 @@ LAST_MODEL = "model"
 
 
 class StateSize(NamedTuple):
-    """The largest number of vectors in an estimator's state for one device.
-
-    Args:
-        server: The vectors on the server.
-        device: The vectors on the device, including `LAST_MODEL`.
-    """
+    """The most vectors that the server and a device keep for it, including `LAST_MODEL`."""
 
     server: int = 0
     device: int = 0
@@ -91,8 +86,8 @@ class ServerContext:
     previous: Vector | None = None
 
 
-class Estimator(Protocol):
-    """A gradient estimator: a frozen dataclass whose fields are its parameters.
+class Estimator:
+    """The base class of gradient estimators: frozen dataclasses whose fields are their parameters.
 
     State is passed in and returned; its arrays are never changed. Device and server both
     start with an empty state. One round of one device:
@@ -104,51 +99,40 @@ class Estimator(Protocol):
 
     An attack may replace the target or the compressed message. If the server rejects the
     reply, device and server keep the states that they had before the round.
+
+    By default, an estimator is stateless, sends the gradient itself and accepts any compressor.
     """
 
-    @property
-    def state_size(self) -> StateSize:
-        """The largest number of vectors that are kept for one device."""
+    __slots__ = ()
 
-    @property
-    def replicated(self) -> tuple[str, ...]:
-        """The names of the state vectors that are bit-identical on the device and the server."""
-
-    @property
-    def uses_last_model(self) -> bool:
-        """True if devices also compute their gradient at `LAST_MODEL`."""
+    state_size: ClassVar[StateSize] = StateSize()
+    # The names of the state vectors that are bit-identical on the device and the server.
+    replicated: ClassVar[tuple[str, ...]] = ()
+    # Devices also compute their gradient at `LAST_MODEL`.
+    uses_last_model: ClassVar[bool] = False
+    # `reconstruct` uses the previous aggregate, so a device that misses a step drops its state.
+    uses_previous: ClassVar[bool] = False
 
     @property
     def full_round_probability(self) -> float:
         """The probability that devices use all their samples in a round; 0 for never."""
-
-    @property
-    def uses_previous(self) -> bool:
-        """True if `reconstruct` uses the previous aggregate.
-
-        The state of a device that missed a step is then useless, and is dropped.
-        """
+        return 0.0
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        """The estimator with its unset parameters derived from the bounds.
-
-        Raises:
-            ConfigError: The estimator does not work with this compressor.
-        """
+        """Derive unset parameters from the bounds; raises ConfigError for an unfit compressor."""
+        return self
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
-        """Return True if a device sends its vector uncompressed.
-
-        Args:
-            full_round: True if devices use all their samples in this round.
-            first: True if the server has not yet accepted a reply from the device.
-        """
+        """Return True to skip compression; `first` is true until a device's reply is accepted."""
+        return False
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         """The vector that the server should obtain, shape (width,), and the device's state."""
+        return local.gradient, state
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
         """The vector to compress, shape (width,), and the device's state."""
+        return target, state
 
     def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
         """The device's state after sending.
@@ -158,6 +142,7 @@ class Estimator(Protocol):
             decoded: The vector that the server decodes from the message.
             state: The result of `residual`, or of `update` if an attack chose the message.
         """
+        return state
 
     def reconstruct(
         self, decoded: Vector, state: StateVectors, context: ServerContext
@@ -166,17 +151,14 @@ class Estimator(Protocol):
 
         `decoded` is overwritten afterwards, so a state must copy it.
         """
+        return decoded, state
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        """Build a replacement for a device's lost state from the server's state for it.
+        """Rebuild a device's lost state from the server's state for it, and x_t as it was received.
 
-        Args:
-            server_state: The server's state for the device.
-            model: x_t as the device received it.
-
-        Raises:
-            KeyError: A vector is missing from the server's state.
+        Raises KeyError if a vector is missing from the server's state.
         """
+        return {}
 
 
 def fingerprint(state: StateVectors, names: Sequence[str]) -> int | None:

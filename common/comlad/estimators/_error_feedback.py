@@ -1,0 +1,232 @@
+"""Error feedback: EF21 and its variants with momentum, and the classic EF14."""
+
+from dataclasses import dataclass
+from typing import ClassVar, Literal, Self
+
+from comlad.config import Fraction, Probability, Validated
+from comlad.estimators._base import ESTIMATE, ReplicatedEstimator, Start, require_contractive
+from comlad.estimators._protocol import (
+    LAST_MODEL,
+    CompressionBounds,
+    Estimator,
+    LocalGradient,
+    StateSize,
+    StateVectors,
+    Vector,
+)
+
+_FIRST, _SECOND = "momentum", "second_momentum"  # v_i, u_i
+_ERROR = "error"  # e_i
+
+
+class ErrorFeedbackEstimator(ReplicatedEstimator):
+    """EF21's error feedback (Richtárik, Sokolov and Fatkhullin, NeurIPS 2021, arXiv 2106.05203).
+
+    c_i = C(target − g_i), and g_i ← g_i + c_i at device and server. The methods differ in
+    their target.
+    """
+
+    __slots__ = ()
+
+    start: Start
+
+    def resolved(self, bounds: CompressionBounds) -> Self:
+        require_contractive(bounds)
+        return self
+
+    def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
+        return first and self.start == "warm"
+
+    def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
+        return target - state.get(ESTIMATE, 0.0), state
+
+
+class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
+    """Error feedback whose target is a momentum; η is the weight of the new gradient."""
+
+    __slots__ = ()
+
+    eta: Fraction
+
+    def _average(self, new: Vector, state: StateVectors, name: str, elapsed: int) -> Vector:
+        """The named momentum after adding a new vector."""
+        if self.start == "warm" and name not in state:
+            return new
+        eta = self._eta_after(elapsed)
+        return (1 - eta) * state.get(name, 0.0) + eta * new
+
+    def _eta_after(self, elapsed: int) -> float:
+        """The weight of a new vector that stands for several rounds."""
+        return self.eta if elapsed == 1 else 1 - (1 - self.eta) ** elapsed  # 1 − (1 − η) rounds
+
+
+@dataclass(frozen=True, slots=True)
+class Ef21(ErrorFeedbackEstimator):
+    """Compress the difference between the gradient and the server's estimate (Byz-EF21).
+
+    Rammal et al., AISTATS 2024, arXiv 2310.09804, who aggregate the g_i of EF21 robustly:
+
+        c_i = C(s − g_i),  g_i ← g_i + c_i at device and server.
+
+    The paper uses full gradients. With minibatches this is Byz-EF21-SGD, whose error does not
+    fall below the gradient noise.
+
+    Args:
+        start: "cold": g_i starts at zero. "warm": the first gradient is sent uncompressed.
+    """
+
+    start: Start = "cold"
+
+
+@dataclass(frozen=True, slots=True)
+class Ef21Sgdm(ErrorFeedbackMomentum):
+    """EF21 of a momentum of gradients (Byz-EF21-SGDM).
+
+    Liu, Li, Yi and Johansson, IEEE TNNLS 2026, arXiv 2409.08640, who aggregate the g_i of
+    EF21-SGDM robustly (Fatkhullin, Tyurin and Richtárik, NeurIPS 2023, arXiv 2305.15155):
+
+        v_i ← (1 − η) v_i + η s,  c_i = C(v_i − g_i),  g_i ← g_i + c_i at device and server.
+
+    Args:
+        eta: η, the weight of the new gradient; 1 gives ef21.
+        start: "cold": v_i and g_i start at zero. "warm": they start at the first gradient,
+            which is sent uncompressed.
+    """
+
+    eta: Fraction = 0.1
+    start: Start = "cold"
+
+    state_size: ClassVar[StateSize] = StateSize(server=1, device=2)
+
+    def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
+        v = self._average(local.gradient, state, _FIRST, local.elapsed)
+        return v, {**state, _FIRST: v}
+
+    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
+        return dict.fromkeys((ESTIMATE, _FIRST), server_state[ESTIMATE])
+
+
+@dataclass(frozen=True, slots=True)
+class ByzDm21(ErrorFeedbackMomentum):
+    """EF21 of a double momentum of gradients (Byz-DM21).
+
+    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144, who aggregate the g_i of EF21-SGD2M
+    robustly (Fatkhullin et al., NeurIPS 2023, arXiv 2305.15155):
+
+        v_i ← (1 − η) v_i + η s,  u_i ← (1 − η) u_i + η v_i,
+        c_i = C(u_i − g_i),  g_i ← g_i + c_i at device and server.
+
+    The paper's full text was not available: the recursion is that of its abstract, of
+    EF21-SGD2M and of an independent implementation. The authors' released code has only
+    the variant with variance reduction.
+
+    Args:
+        eta: η, the weight of the new vector in both momenta.
+        start: "cold": v_i, u_i and g_i start at zero. "warm": they start at the first
+            gradient, which is sent uncompressed.
+    """
+
+    eta: Fraction = 0.1
+    start: Start = "cold"
+
+    state_size: ClassVar[StateSize] = StateSize(server=1, device=3)
+
+    def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
+        v = self._average(local.gradient, state, _FIRST, local.elapsed)
+        u = self._average(v, state, _SECOND, local.elapsed)
+        return u, {**state, _FIRST: v, _SECOND: u}
+
+    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
+        return dict.fromkeys((ESTIMATE, _FIRST, _SECOND), server_state[ESTIMATE])
+
+
+@dataclass(frozen=True, slots=True)
+class ByzVrDm21(ByzDm21):
+    """Byz-DM21 with local variance reduction (Byz-VR-DM21).
+
+    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. The first momentum is that of STORM
+    (Cutkosky and Orabona, NeurIPS 2019, arXiv 1905.10018), where s' is the gradient of the
+    same minibatch at the previous model:
+
+        v_i ← s + (1 − η)(v_i − s'),  u_i ← (1 − η) u_i + η v_i,
+        c_i = C(u_i − g_i),  g_i ← g_i + c_i at device and server.
+
+    It computes two gradients per round. After missed rounds a device takes s' at the model
+    of its last accepted reply, to which its v_i belongs. A cold start has v_i = η s in the
+    first round, as in the authors' released code.
+    """
+
+    state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
+    uses_last_model: ClassVar[bool] = True
+
+    def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
+        if local.at_last_model is None:
+            v = self._average(local.gradient, state, _FIRST, local.elapsed)
+        else:
+            decay = 1 - self._eta_after(local.elapsed)
+            v = local.gradient + decay * (state[_FIRST] - local.at_last_model)
+        u = self._average(v, state, _SECOND, local.elapsed)
+        return u, {**state, _FIRST: v, _SECOND: u, LAST_MODEL: local.model}
+
+    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
+        estimate = server_state[ESTIMATE]
+        return dict.fromkeys((ESTIMATE, _FIRST, _SECOND), estimate) | {LAST_MODEL: model}
+
+
+@dataclass(frozen=True, slots=True)
+class Ef14(Estimator, Validated):
+    """Add the compression error of the last message to the next update (EF14).
+
+    Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019, arXiv 1901.09847:
+
+        p = s + β e_i,  C(p) is sent,  e_i ← p − C(p).
+
+    The papers compress γ s + e_i. With a constant learning rate γ and C(γ v) = γ C(v), that is the
+    same method with e_i in units of γ. The aggregator sees the compressed vectors. With a local
+    optimizer and β < 1 this is SparseLoCo (Sarfi et al., arXiv 2508.15706).
+
+    With into = "model" the error stays in the device's own model instead:
+
+        y = the local steps from x_t − β e_i,  p = x_t − y,  C(p) is sent,  e_i ← p − C(p).
+
+    A coordinate that waits several rounds to be sent then does not accumulate the same change in
+    each of them. Devices also keep their own models in Streaming DiLoCo (Douillard et al., arXiv
+    2501.18512).
+
+    Args:
+        decay: β, the fraction of the error that is carried over to the next round.
+        into: Where the error is added: to the "update", or to the "model" from which a local
+            optimizer starts.
+    """
+
+    decay: Probability = 1.0
+    into: Literal["update", "model"] = "update"
+
+    state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
+
+    def resolved(self, bounds: CompressionBounds) -> Self:
+        require_contractive(bounds)
+        return self
+
+    def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
+        return (target if self.into == "model" else target + self.carried_over(state)), state
+
+    def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
+        return {_ERROR: residual - decoded}
+
+    def carried_over(self, state: StateVectors) -> Vector | float:
+        """β e_i."""
+        error = state.get(_ERROR, 0.0)
+        return error if self.decay == 1 else self.decay * error
+
+
+def keeps_own_model(estimator: Estimator) -> bool:
+    """Return True if a device's local steps start from its own model instead of from x_t."""
+    return isinstance(estimator, Ef14) and estimator.into == "model"
+
+
+def start_model(estimator: Estimator, model: Vector, state: StateVectors) -> Vector:
+    """The model from which a device's local optimizer starts; a new array of shape (Q,)."""
+    if isinstance(estimator, Ef14) and estimator.into == "model":
+        return model - estimator.carried_over(state)
+    return model.copy()
