@@ -21,14 +21,11 @@ from comlad.compression._protocol import (
     preserved_structure,
     read_all,
 )
-from comlad.compression._qsgd import Qsgd
+from comlad.compression._quantizers import Qsgd, ScaledSign, StochasticQuantization, TernGrad
 from comlad.compression._random_sparsification import RandomSparsification
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
 from comlad.compression._round_robin import RoundRobin
-from comlad.compression._scaled_sign import ScaledSign
 from comlad.compression._sparsity import DataIndependentSparsifier
-from comlad.compression._stochastic_quantization import StochasticQuantization
-from comlad.compression._terngrad import TernGrad
 from comlad.compression._top_k import TopK
 from comlad.config import Registry
 

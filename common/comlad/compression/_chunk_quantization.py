@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,7 @@ from comlad.compression._payload import (
     not_finite,
     require_dense,
 )
-from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._protocol import Draws, Preserved, Quantizer
 from comlad.config import require
 from comlad.process.memory import recycled
 
@@ -30,7 +30,7 @@ _INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger code
 
 
 @dataclass(frozen=True, slots=True)
-class ChunkQuantization:
+class ChunkQuantization(Quantizer):
     """Deterministic chunk-wise quantization to 1, 2, 4 or 8 bits (as in arXiv 2508.15706).
 
     A value becomes ±(a + j s), with j from 0 to J = 2^(`bits` − 1) − 1. Each chunk of c values
@@ -53,6 +53,8 @@ class ChunkQuantization:
             or 16 with `bits` = 1.
     """
 
+    preserves: ClassVar[Preserved] = "equality"
+
     bits: int = 2
     chunk: int = 256
 
@@ -60,13 +62,6 @@ class ChunkQuantization:
         require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")
         is_valid = 0 < self.chunk <= _BLOCK and self.chunk % 8 == 0
         require(is_valid, "chunk", self.chunk, f"must be a multiple of 8 from 8 to {_BLOCK}")
-
-    @property
-    def preserves(self) -> Preserved:
-        return "equality"
-
-    def check(self, dimension: int) -> None:
-        """Accept every length."""
 
     @np.errstate(all="ignore")  # the server rejects non-finite scales
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
@@ -94,18 +89,12 @@ class ChunkQuantization:
         require_zero_padding(values, dimension * self.bits)
         return Payload(self._decode(data, dimension), values)
 
-    def max_bytes(self, dimension: int) -> int:
-        return self._scale_bytes(dimension) + -(-dimension * self.bits // 8)
-
-    def delta(self, dimension: int) -> float | None:
-        return None
+    def _bits(self, dimension: int) -> int:
+        return 8 * self._scale_bytes(dimension) + dimension * self.bits
 
     def alpha(self, dimension: int) -> float:
         others = min(self.chunk, dimension) - 1
         return 0.98 / (1 + (others if self.bits <= 2 else others / (2 * self._top) ** 2))
-
-    def payload_bits(self, dimension: int) -> float:
-        return 8 * self._scale_bytes(dimension) + dimension * self.bits
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
         """The scales a and s of a valid payload, one row per chunk; only a with 1 bit."""

@@ -8,11 +8,11 @@ from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._payload import Buffer, Indices, Payload, require_dense
-from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._protocol import Draws, Preserved, Quantizer
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(Quantizer):
     """No compression, C(g) = g, or rounding to a smaller float type.
 
     "float16" and "bfloat16" take two bytes per coordinate and use stochastic rounding, which is
@@ -37,9 +37,6 @@ class Identity:
     def preserves(self) -> Preserved:
         return FLOAT_TYPES[self.dtype or "float64"].preserves
 
-    def check(self, dimension: int) -> None:
-        """Accept every length."""
-
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         return FLOAT_TYPES[self.dtype or "float64"].write(vector, draws)
 
@@ -48,14 +45,11 @@ class Identity:
         require_dense(values, indices, floats.size(dimension))
         return Payload(floats.read(values), values)
 
-    def max_bytes(self, dimension: int) -> int:
-        return FLOAT_TYPES[self.dtype or "float64"].size(dimension)
+    def _bits(self, dimension: int) -> int:
+        return 8 * FLOAT_TYPES[self.dtype or "float64"].size(dimension)
 
     def delta(self, dimension: int) -> float:
         return FLOAT_TYPES[self.dtype or "float64"].delta
 
     def alpha(self, dimension: int) -> float:
         return 1 - self.delta(dimension)
-
-    def payload_bits(self, dimension: int) -> float:
-        return 8.0 * self.max_bytes(dimension)

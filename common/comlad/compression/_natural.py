@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
 from comlad.compression._payload import Buffer, Indices, Payload, require_dense
-from comlad.compression._protocol import Draws, alpha_from_delta
+from comlad.compression._protocol import Draws, Quantizer
 
 # The number of sign and exponent bits, the smallest exponent, and the largest exponent.
 _FORMATS: dict[str, tuple[int, int, int]] = {
@@ -18,7 +18,7 @@ _FORMATS: dict[str, tuple[int, int, int]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Natural:
+class Natural(Quantizer):
     """Natural compression to signed powers of two (Horváth et al., MSML 2022, arXiv 1905.10988).
 
     A coordinate with 2^e ≤ |g_q| < 2^(e+1) becomes sgn(g_q) 2^e with probability
@@ -35,9 +35,6 @@ class Natural:
     """
 
     dtype: Literal["float32", "float64"] = "float32"
-
-    def check(self, dimension: int) -> None:
-        """Accept every length."""
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         _, smallest, largest = _FORMATS[self.dtype]
@@ -62,17 +59,11 @@ class Natural:
         floats = codes.astype(f"u{size}") << 8 * size - self._width
         return Payload(floats.view(self.dtype), values)
 
-    def max_bytes(self, dimension: int) -> int:
-        return -(-dimension * self._width // 8)
+    def _bits(self, dimension: int) -> int:
+        return dimension * self._width
 
     def delta(self, dimension: int) -> float:
         return 1 / 8
-
-    def alpha(self, dimension: int) -> float | None:
-        return alpha_from_delta(self.delta(dimension))
-
-    def payload_bits(self, dimension: int) -> float:
-        return dimension * self._width
 
     @property
     def _width(self) -> int:

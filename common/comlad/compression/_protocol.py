@@ -134,6 +134,30 @@ class Sparsifier(Compressor, Protocol):
         """The maximum size of the encoded indices."""
 
 
+class Quantizer:
+    """A base class for compressors that send all Q values in a fixed number of bits."""
+
+    __slots__ = ()
+
+    def _bits(self, dimension: int) -> int:
+        raise NotImplementedError
+
+    def check(self, dimension: int) -> None:
+        """Accept every length."""
+
+    def max_bytes(self, dimension: int) -> int:
+        return -(-self._bits(dimension) // 8)
+
+    def payload_bits(self, dimension: int) -> float:
+        return self._bits(dimension)
+
+    def delta(self, dimension: int) -> float | None:
+        return None
+
+    def alpha(self, dimension: int) -> float | None:
+        return alpha_from_delta(self.delta(dimension))
+
+
 def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
@@ -190,15 +214,13 @@ def _batches(count: int, dimension: int) -> list[slice]:
 
 def preserved_structure(compressor: Compressor) -> Preserved:
     """The structure that a compressor declares as `preserves`, which DRACO needs for decoding."""
-    preserved: Preserved = getattr(compressor, "preserves", "nothing")
-    return preserved
+    return getattr(compressor, "preserves", "nothing")
 
 
 def mask_scope(compressor: Compressor) -> MaskScope:
     """The scope of the compressor's mask; "none" if it does not use one."""
     # Not isinstance with a protocol, which is too slow to call in every round.
-    scope: MaskScope = getattr(compressor, "mask_scope", "none")
-    return scope
+    return getattr(compressor, "mask_scope", "none")
 
 
 def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | None:

@@ -14,8 +14,6 @@ from comlad.rng import keyed_numbers
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
 _SHORT = 2**8
 _POSITIONS = np.arange(_SHORT)
-# Sorting indices is faster than marking them in a boolean array below this count or fraction of Q.
-_FEW, _FEW_OF_ALL = 512, 1 / 8
 
 
 def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
@@ -37,13 +35,7 @@ def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
 
 def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
     indices = rng.choice(dimension, count, replace=False, shuffle=False)
-    if count < _FEW or count < _FEW_OF_ALL * dimension:
-        narrow = indices.astype(np.uint32)  # sorts twice as fast
-        narrow.sort()
-        return narrow.astype(np.int64)
-    chosen = np.zeros(dimension, bool)
-    chosen[indices] = True
-    return np.flatnonzero(chosen)
+    return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
 
 
 # Cached because all devices of a process, and a simulated server, use the same common mask.

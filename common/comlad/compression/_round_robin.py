@@ -59,9 +59,6 @@ class RoundRobin(DataIndependentSparsifier):
     def mask(self, dimension: int, key: bytes) -> Indices:
         return _round_mask(key, dimension, self.kept_count(dimension))
 
-    def delta(self, dimension: int) -> float | None:
-        return None
-
     def alpha(self, dimension: int) -> float:
         return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
 

@@ -53,6 +53,9 @@ class BaseSparsifier:
         fits = kept_count(self.keep, dimension) <= dimension
         require(fits, "keep", self.keep, f"must be at most the vector length ({dimension})")
 
+    def delta(self, dimension: int) -> float | None:
+        return None
+
     def _scale(self, dimension: int) -> float | None:
         """The factor by which the kept values are multiplied, if any."""
         return None
@@ -74,9 +77,8 @@ class BaseSparsifier:
     def _with_codes(self, payloads: list[Payload], rows: Rows, dimension: int) -> list[Payload]:
         """Add the Rice code of each row of indices, unless the server already knows them."""
         if self.mask_scope == "none":
-            for payload, code in zip(
-                payloads, encode_rows(as_matrix(rows), dimension), strict=True
-            ):
+            codes = encode_rows(as_matrix(rows), dimension)
+            for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
 

@@ -11,11 +11,7 @@ from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
 from comlad.compression._payload import Indices, Payload, Rows, as_matrix
 from comlad.compression._protocol import Draws, Preserved
-from comlad.compression._sparsity import (
-    BaseSparsifier,
-    SecondStage,
-    check_keep,
-)
+from comlad.compression._sparsity import BaseSparsifier, SecondStage, check_keep
 from comlad.config import require
 from comlad.errors import MessageError
 
@@ -94,9 +90,6 @@ class TopK(BaseSparsifier):
                     message = f"expected {counts[at]} indices in chunk {at}, but got {found[at]}"
                     raise MessageError(message, key="indices")
         return rows
-
-    def delta(self, dimension: int) -> float | None:
-        return None
 
     def alpha(self, dimension: int) -> float:
         bounds, counts = self._chunks(dimension)

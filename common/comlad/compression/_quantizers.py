@@ -1,0 +1,246 @@
+"""Quantizers that send one or two float64 scales and a short code for each value."""
+
+import logging
+from dataclasses import dataclass
+from math import inf, isfinite, nan, sqrt
+from typing import ClassVar, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.compression._packing import (
+    largest_magnitude,
+    pack_bits,
+    pack_codes,
+    pack_scales,
+    require_zeros,
+    unpack_bits,
+    unpack_codes,
+    unpack_scale,
+)
+from comlad.compression._payload import Buffer, Indices, Payload, malformed, require_dense
+from comlad.compression._protocol import Draws, Preserved, Quantizer
+from comlad.config import require
+
+# With more levels, a value would take more than 17 bits.
+MAX_LEVELS = 2**16 - 1
+# A byte holds five base-3 digits, lowest first: 0 for 0, 1 for ‖g‖∞, 2 for −‖g‖∞.
+_PLACES = 3 ** np.arange(5, dtype=np.uint8)
+_DIGITS = np.arange(3**5, dtype=np.uint8)[:, None] // _PLACES % 3  # the digits of each byte
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Qsgd(Quantizer):
+    """QSGD quantization to multiples of ‖g‖/s (Alistarh et al., NeurIPS 2017, arXiv 1610.02132).
+
+    C(g)_q = ‖g‖ sgn(g_q) ℓ_q/s, where ℓ_q is r_q = s|g_q|/‖g‖ rounded down or up at random
+    such that E ℓ_q = r_q. Unbiased, with E‖C(g) − g‖² = ‖g‖²/s² Σ φ(r_q), where
+    φ(r) = (r − ⌊r⌋)(1 − r + ⌊r⌋) and Σ r_q² = s². The paper's bound is
+    δ = min(Q/s², √Q/s). A tighter bound follows from φ(r) ≤ 1/4 and φ(r) = r − r² for r ≤ 1:
+
+    - δ = √Q/s − 1 if s ≤ √Q/2 or s = 1, attained when all magnitudes are equal;
+    - δ = Q/(4s²) otherwise, attained when each r_q is an integer plus 1/2, which requires
+      that 4s² is a sum of Q odd squares.
+
+    Args:
+        levels: s, from 1 to 65,535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
+    """
+
+    scale_count: ClassVar[int] = 1
+
+    levels: int
+
+    def __post_init__(self) -> None:
+        requirement = f"must be from 1 to {MAX_LEVELS}"
+        require(1 <= self.levels <= MAX_LEVELS, "levels", self.levels, requirement)
+
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
+        magnitudes = np.abs(vector)
+        largest = float(magnitudes.max())
+        if not 0 < largest < inf:  # the server rejects a non-finite norm
+            return self._payload(largest, np.zeros(len(vector), np.int32))
+        magnitudes /= largest  # so that no square overflows or underflows
+        norm = sqrt((magnitudes * magnitudes).sum())
+        ratios = magnitudes / norm * self.levels
+        multiples = np.floor(ratios)
+        multiples += draws.rng.random(len(vector)) < ratios - multiples
+        return self._payload(largest * norm, np.copysign(multiples, vector).astype(np.int32))
+
+    def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
+        """Encode the norm, then each level ℓ with a sign bit on top."""
+        codes = np.abs(multiples) | (multiples < 0).astype(np.int32) << self._width - 1
+        data = pack_scales(norm) + pack_codes(codes, self._width)
+        return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_dense(values, indices, self.max_bytes(dimension))
+        norm = unpack_scale(values, "the norm")
+        codes = unpack_codes(values[8:], dimension, self._width)
+        if (largest := largest_magnitude(codes, self._width)) > self.levels:
+            raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
+        if not norm:
+            require_zeros(codes, "the norm is 0")
+        sign, signed = 1 << self._width - 1, codes.view(np.int32)
+        multiples = np.where(signed < sign, signed, sign - signed)
+        return Payload(norm * (multiples / self.levels), values)
+
+    def _bits(self, dimension: int) -> int:
+        return 64 + dimension * self._width
+
+    def delta(self, dimension: int) -> float:
+        s = self.levels
+        if dimension == 1:
+            return 0.0
+        if s == 1 or 2 * s <= sqrt(dimension):
+            return sqrt(dimension) / s - 1
+        return dimension / (4 * s**2)
+
+    @property
+    def _width(self) -> int:
+        return 1 + self.levels.bit_length()  # ⌈log₂(s + 1)⌉ bits hold 0..s
+
+
+@dataclass(frozen=True, slots=True)
+class TernGrad(Quantizer):
+    """TernGrad: −1, 0 or 1 times ‖g‖∞ (Wen et al., NeurIPS 2017, arXiv 1705.07878).
+
+    g_q becomes ‖g‖∞ sgn(g_q) with probability |g_q|/‖g‖∞, and 0 otherwise. Unbiased, with
+    E‖C(g) − g‖² = ‖g‖∞ ‖g‖₁ − ‖g‖² ≤ δ‖g‖² and δ = (√Q − 1)/2, attained when one magnitude is 1
+    and all others are 1/(√Q + 1). Unlike the paper, it uses one scale for the whole vector and
+    does not clip gradients, which would add bias. Five coordinates take one byte.
+    """
+
+    scale_count: ClassVar[int] = 1
+
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
+        magnitudes = np.abs(vector)
+        scale = float(magnitudes.max())
+        count = len(vector)
+        digits = np.zeros(count + -count % 5, np.uint8)
+        if 0 < scale < inf:  # the server rejects a non-finite scale
+            kept = draws.rng.random(count) < magnitudes / scale
+            digits[:count] = kept.view(np.uint8) + (kept & (vector < 0))
+        data = pack_scales(scale) + (digits.reshape(-1, 5) @ _PLACES).tobytes()
+        return Payload(np.take([0 * scale, scale, -scale], digits[:count]), data)
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_dense(values, indices, self.max_bytes(dimension))
+        scale, octets = unpack_scale(values, "the scale"), np.frombuffer(values, np.uint8, offset=8)
+        if octets.max() >= len(_DIGITS):
+            raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
+        digits = _DIGITS.take(octets, axis=0).reshape(-1)
+        if digits[dimension:].any():
+            raise malformed("the unused digits of the last byte must be 0")
+        if not scale:
+            require_zeros(digits, "the scale is 0")
+        return Payload(np.take([0, scale, -scale], digits[:dimension]), values)
+
+    def _bits(self, dimension: int) -> int:
+        return 64 + 8 * -(-dimension // 5)
+
+    def delta(self, dimension: int) -> float:
+        return (sqrt(dimension) - 1) / 2
+
+
+@dataclass(frozen=True, slots=True)
+class ScaledSign(Quantizer):
+    """Scaled sign: sgn(g) times the mean magnitude (Karimireddy et al., ICML 2019, 1901.09847).
+
+    C(g) = ‖g‖₁/Q · sgn(g), where sgn(0) = 1, so one bit per coordinate is enough.
+    ‖C(g) − g‖² = ‖g‖² − ‖g‖₁²/Q ≤ (1 − α)‖g‖² with α = 1/Q, attained by a vector with one
+    non-zero coordinate. Biased; needs error feedback.
+    """
+
+    scale_count: ClassVar[int] = 1
+    preserves: ClassVar[Preserved] = "equality"
+
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
+        magnitudes = np.abs(vector)
+        scale = float(magnitudes.max())
+        if 0 < scale < inf:  # the server rejects a non-finite scale
+            # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
+            scale *= float((magnitudes / scale).mean())
+        negative = (vector < 0) & (scale > 0)
+        return Payload(np.take([scale, -scale], negative), pack_scales(scale) + pack_bits(negative))
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_dense(values, indices, self.max_bytes(dimension))
+        scale, negative = unpack_scale(values, "the scale"), unpack_bits(values[8:], dimension)
+        if not scale:
+            require_zeros(negative, "the scale is 0")
+        return Payload(np.take([scale, -scale], negative), values)
+
+    def _bits(self, dimension: int) -> int:
+        return 64 + dimension
+
+    def alpha(self, dimension: int) -> float:
+        return 1 / dimension
+
+
+@dataclass(frozen=True, slots=True)
+class StochasticQuantization(Quantizer):
+    """Stochastic quantization to two levels, one bit per coordinate (LAD, Section V).
+
+    g_q becomes b with probability (g_q − a)/(b − a), and a otherwise. With a = min g and
+    b = max g it is unbiased, and E‖C(g) − g‖² = Σ (b − g_q)(g_q − a) ≤ (Q/2 − 1) ‖g‖², since
+    (b − g_q)(g_q − a) ≤ ((b − a)/2)² ≤ (a² + b²)/2 for each of the other Q − 2 coordinates.
+    The bound is attained by one −1, one 1 and zeros. If a = b the vector is sent exactly.
+
+    With a fixed range, this is not a compressor in the sense of the paper's Definition 2.
+    Coordinates outside the range are clipped, and g = 0 has the error −Q a b, so δ is infinite.
+
+    Args:
+        range: The two levels: "data" for the minimum and maximum of each vector, or a fixed [a, b].
+    """
+
+    scale_count: ClassVar[int] = 2
+
+    range: Literal["data"] | tuple[float, ...] = "data"
+
+    def __post_init__(self) -> None:
+        if self.range != "data":
+            requirement = 'must be "data" or two finite numbers in ascending order'
+            ascending = len(self.range) == 2 and self.range[0] < self.range[1]
+            require(ascending and all(map(isfinite, self.range)), "range", self.range, requirement)
+
+    def check(self, dimension: int) -> None:
+        """Accept every length, and warn about a fixed range."""
+        if self.range != "data":
+            logger.warning(
+                "stochastic-quantization clips coordinates outside the fixed range %s, so it is "
+                'biased and has no variance bound δ; use range = "data" to avoid this',
+                list(self.range),
+            )
+
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
+        low, high = float(vector.min()), float(vector.max())
+        if not (isfinite(low) and isfinite(high)):
+            low = high = nan  # the server rejects NaN
+        elif self.range != "data":
+            low, high = self.range
+            vector = vector.clip(low, high)
+        low, high = low + 0.0, high + 0.0  # −0 becomes 0
+        upper = np.zeros(len(vector), bool)
+        if low < high:
+            scale = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
+            chances = (vector * scale - low * scale) / (high * scale - low * scale)
+            upper = draws.rng.random(len(vector)) < chances
+        return Payload(np.take([low, high], upper), pack_scales(low, high) + pack_bits(upper))
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_dense(values, indices, self.max_bytes(dimension))
+        low = unpack_scale(values, "the lower level", least=-inf)
+        high = unpack_scale(values[8:16], "the upper level", least=low)
+        if self.range not in ("data", (low, high)):
+            raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
+        upper = unpack_bits(values[16:], dimension)
+        if low == high:
+            require_zeros(upper, "both levels are equal")
+        return Payload(np.take([low, high], upper), values)
+
+    def _bits(self, dimension: int) -> int:
+        return 2 * 64 + dimension
+
+    def delta(self, dimension: int) -> float | None:
+        return max(0.0, dimension / 2 - 1) if self.range == "data" else None
