@@ -1,19 +1,14 @@
 """Robust aggregators, and the pre-aggregators that transform the vectors before them."""
 
-from comlad.aggregation._aggregate import aggregate
+from comlad.aggregation._aggregate import aggregate, aggregate_buffers
 from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._blocks import Rows
 from comlad.aggregation._bucketing import Bucketing
-from comlad.aggregation._buffers import aggregate_buffers
-from comlad.aggregation._caf import CAF
-from comlad.aggregation._centered_clipping import CenteredClipping
 from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
 from comlad.aggregation._distances import NormOverflowError, squared_distances_to
-from comlad.aggregation._faba import FABA
+from comlad.aggregation._filters import CAF, FABA
 from comlad.aggregation._fltrust import FLTrust
-from comlad.aggregation._geometric_median import GeometricMedian
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
-from comlad.aggregation._maximum_correntropy import MaximumCorrentropy
 from comlad.aggregation._mda import MDA
 from comlad.aggregation._mean import Mean, MeanOfSenders
 from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
@@ -29,6 +24,7 @@ from comlad.aggregation._protocol import (
     SparseAggregator,
     UsesTrustedDevice,
 )
+from comlad.aggregation._reweighting import CenteredClipping, GeometricMedian, MaximumCorrentropy
 from comlad.aggregation._smea import SMEA
 from comlad.aggregation._tensors import to_array, to_type_of
 from comlad.aggregation._trimmed_mean import Median, TrimmedMean

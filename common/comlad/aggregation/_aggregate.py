@@ -1,4 +1,4 @@
-"""Aggregate vectors in a custom training loop, outside of a run."""
+"""Aggregate vectors in a custom training loop, and a model's buffers."""
 
 import warnings
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 from numpy.random import Generator
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 
 from comlad.aggregation._aggregation import Aggregation, finite_rows
 from comlad.aggregation._copies import of_rows, total_weight
@@ -98,3 +98,26 @@ def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
             message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
             raise ConfigError(message, key="weights")
     return dict(enumerate(map(int, counts)))
+
+
+def aggregate_buffers(
+    buffers: NDArray[Any], weights: NDArray[np.int64] | None, *, robust: bool = True
+) -> NDArray[Any]:
+    """The weighted median of each column; for an integer array, the lower median.
+
+    While attackers have less than half of the weight, the median lies within the range of the
+    honest values, so a variance can become neither negative nor huge. Buffers never pass
+    through the run's aggregator: running variances would dominate the distances of Krum or NNM.
+
+    Args:
+        buffers: The finite buffers of n devices, shape (n, B).
+        weights: The weight of each device, shape (n,); None for equal weights.
+        robust: If false, floats get the weighted mean instead, as in FedAvg.
+    """
+    if buffers.dtype.kind == "f" and buffers.size:
+        return np.asarray(aggregate(buffers, "median" if robust else "mean", 0, weights=weights))
+    weights = np.ones(len(buffers), np.int64) if weights is None else weights
+    order = np.argsort(buffers, axis=0)
+    middle = np.argmax(weights[order].cumsum(axis=0) > (weights.sum() - 1) // 2, axis=0)
+    columns = np.arange(buffers.shape[1])
+    return np.asarray(buffers[order[middle, columns], columns])

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import cache
 from typing import Any, cast
 
 import numpy as np
@@ -191,7 +190,7 @@ class Aggregation:
         transform, before = None, self.before
         # For a tall matrix, the n×n transform of NNM would be larger than its result.
         may_fuse = reducer and before and not is_tall(vectors)
-        if may_fuse and _has_shortcut(before[-1].__class__, "column_transform"):
+        if may_fuse and has_shortcut(before[-1].__class__, "__call__", "column_transform"):
             # Fuse the last two components, so that the transformed matrix is never materialized.
             transform, before = cast("Any", before[-1]).column_transform, before[:-1]
         for component in before:
@@ -229,7 +228,8 @@ class Aggregation:
 
     def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
         """The aggregator's `column_reducer`, if it applies, and the number of its input vectors."""
-        if context.weights is not None or not _has_shortcut(self.rule.__class__, "column_reducer"):
+        has_reducer = has_shortcut(self.rule.__class__, "__call__", "column_reducer")
+        if context.weights is not None or not has_reducer:
             return None, n
         n, f = self._output_counts(n, context.f)
         return cast("Any", self.rule).column_reducer(n, f), n
@@ -249,11 +249,6 @@ class Aggregation:
         plain = context.without_equal_weights()
         # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
         return context if plain is context or self.shortfall(len(vectors), plain.f) else plain
-
-
-@cache  # called in every round
-def _has_shortcut(component: Any, shortcut: str) -> bool:
-    return has_shortcut(component, "__call__", shortcut)
 
 
 def _drop_non_finite(
@@ -297,6 +292,6 @@ def _weights_objection(component: Any) -> str | None:
             return "it selects a subset of whole devices; use caf, or mda with exact = false"
         case Bucketing():
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
-    is_declared = _has_shortcut(component.__class__, "uses_weights")
+    is_declared = has_shortcut(component.__class__, "__call__", "uses_weights")
     fix = "its class must use context.weights and set uses_weights = True"
     return None if is_declared and component.uses_weights else fix

@@ -94,9 +94,8 @@ class NormThresholding(Validated):
         return n - self.kept_count(n, f)
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return (
-            None if n >= 1 and f >= 0 and self.kept_count(n, f) >= 1 else unmet(self, "n > f", n, f)
-        )
+        is_enough = n >= 1 and f >= 0 and self.kept_count(n, f) >= 1
+        return None if is_enough else unmet(self, "n > f", n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)

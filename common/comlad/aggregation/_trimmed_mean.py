@@ -73,9 +73,8 @@ class TrimmedMean(Trimming):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        return by_columns(
-            trimmed_mean_reducer(self.removed_count(n, context.f), context.weights), vectors
-        )
+        trim = self.removed_count(n, context.f)
+        return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return trimmed_mean_reducer(self.removed_count(n, f))

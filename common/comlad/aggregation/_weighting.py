@@ -192,8 +192,5 @@ def _truncation(weights: Collection[int], cap: float) -> int:
 
 def _truncated(warnings: list[str]) -> list[str]:
     more = len(warnings) - _MAX_REPEATS
-    return (
-        [*warnings[:_MAX_REPEATS], f"{more} similar warnings are not shown"]
-        if more > 0
-        else warnings
-    )
+    note = [f"{more} similar warnings are not shown"] if more > 0 else []
+    return warnings[:_MAX_REPEATS] + note

@@ -6,7 +6,6 @@ Byzantine devices), `tolerate` (the number that the aggregator expects), `aggreg
 """
 
 from comlad.attacks._adaptive import ClassSwap, ModelNegation, SelectiveOmission
-from comlad.attacks._alie import ALittleIsEnough
 from comlad.attacks._attack import AttackState, attack
 from comlad.attacks._backdoor import (
     Backdoor,
@@ -18,11 +17,10 @@ from comlad.attacks._backdoor import (
 from comlad.attacks._compressed import Lone, QuantizerRange
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
 from comlad.attacks._honest_vectors import HonestVectors
-from comlad.attacks._mimic import Mimic
-from comlad.attacks._min_max import MinMax, MinSum
+from comlad.attacks._mimic import Mimic, Oldest
 from comlad.attacks._noise import Constant, Gaussian, NonFinite, Zero
-from comlad.attacks._oldest import Oldest
 from comlad.attacks._optimal import OptimalALittleIsEnough, OptimalInnerProductManipulation
+from comlad.attacks._perturbed_mean import ALittleIsEnough, MinMax, MinSum
 from comlad.attacks._protocol import (
     Attack,
     ChecksDevices,

@@ -1,4 +1,4 @@
-"""Mimic: all Byzantine devices copy the same honest device."""
+"""Attacks in which all Byzantine devices copy the same honest device."""
 
 from dataclasses import dataclass
 
@@ -58,3 +58,19 @@ class Mimic(Validated):
         v += len(honest) * (shift @ z) * shift
         z = unit(rounds * z + unit(v))
         return {"direction": z, "mean": mean, "rounds": np.array([rounds + 1.0])}
+
+
+@dataclass(frozen=True, slots=True)
+class Oldest:
+    """A copy of the stalest honest update in the server's cache, which amplifies its staleness.
+
+    The attack needs [devices] max_staleness and the in-process engine. Otherwise all honest vectors
+    that it sees are fresh, and it copies the one with the lowest device id.
+
+    Attacker knowledge: the cached updates of all honest devices, and their staleness.
+    """
+
+    uses_honest_vectors = True
+
+    def __call__(self, view: View) -> NDArray[np.float64]:
+        return view.honest_vectors[int(np.argmax(view.honest_vectors.staleness or 0))]

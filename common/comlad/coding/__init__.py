@@ -28,9 +28,5 @@ __all__ = [
 CODINGS: Registry[Coding] = Registry(
     "codings",
     Coding,
-    {
-        "cyclic": Cyclic,
-        "draco-cyclic": DracoCyclic,
-        "draco-repetition": DracoRepetition,
-    },
+    {"cyclic": Cyclic, "draco-cyclic": DracoCyclic, "draco-repetition": DracoRepetition},
 )

@@ -98,9 +98,8 @@ def _vote(
         supported = [row for row, count in enumerate(votes) if count > max_byzantine]
     if not supported:
         return None
-    majority = (
-        vectors[supported[0]] if len(supported) == 1 else np.median(vectors[supported], axis=0)
-    )
+    first = vectors[supported[0]]
+    majority = first if len(supported) == 1 else np.median(vectors[supported], axis=0)
     # A vector with enough votes is within τ of an honest one, and so within 2τ of all honest ones.
     agrees = distances(majority) <= 2 * bound
     return (majority, agrees) if agrees[supported].all() else None

@@ -49,6 +49,5 @@ def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
 
 def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
     """The inverse of `metrics_to_json`; unrelated keys are ignored."""
-    return {name: table[name] for name in _TOP_LEVEL if name in table} | dict(
-        table.get("metrics", {})
-    )
+    top_level = {name: table[name] for name in _TOP_LEVEL if name in table}
+    return top_level | dict(table.get("metrics", {}))

@@ -29,7 +29,5 @@ def made_no_step(summary: Mapping[str, Any]) -> bool:
 def check_steps(summary: Mapping[str, Any]) -> None:
     """Raise RoundError if a run made no step. Studies treat such a run as an ordinary result."""
     if made_no_step(summary):
-        message = (
-            f"every round was skipped, so the model is untrained: {summary['skipped']['last']}"
-        )
-        raise RoundError(message, code="too-few-replies")
+        message = "every round was skipped, so the model is untrained"
+        raise RoundError(f"{message}: {summary['skipped']['last']}", code="too-few-replies")
