@@ -1,18 +1,8 @@
 """Attack schedules: the rounds in which Byzantine devices attack."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Self
 
-from comlad.config import (
-    NonNegativeInt,
-    PositiveInt,
-    Probability,
-    Validated,
-    read_fields,
-    require,
-    write_fields,
-)
+from comlad.config import NonNegativeInt, PositiveInt, Probability, Validated, require
 from comlad.rng import Purpose, device_generator
 
 
@@ -55,10 +45,3 @@ class Schedule(Validated):
     def _includes(self, round: int) -> bool:
         is_listed = self.rounds is None or round in self.rounds
         return is_listed and self.first <= round and (self.last is None or round <= self.last)
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> Self:
-        return read_fields(cls, table)
-
-    def to_table(self) -> dict[str, Any]:
-        return write_fields(self)

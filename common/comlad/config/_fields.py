@@ -2,26 +2,16 @@
 
 The dataclass is the schema: its fields are the keys, with their types and defaults, and its
 `__post_init__` checks the values. An optional class variable RENAMED maps removed keys to their
-replacements. A nested table is a field whose class implements `Nested`.
+replacements. A field whose type is a dataclass is a nested table. That class may define its own
+`from_table(table)` and `to_table()`.
 """
 
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from types import NoneType, UnionType
-from typing import (
-    Any,
-    Literal,
-    Protocol,
-    TypeVar,
-    Union,
-    cast,
-    get_args,
-    get_origin,
-    get_type_hints,
-    runtime_checkable,
-)
+from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from comlad.config._checks import error_context, invalid
 from comlad.config._names import unknown
@@ -30,18 +20,6 @@ from comlad.errors import ConfigError
 T = TypeVar("T")
 # Resolving annotations would otherwise take most of the time of reading an experiment.
 _type_hints = lru_cache(256)(get_type_hints)
-
-
-@runtime_checkable
-class Nested(Protocol):
-    """A field type that is written as a nested table."""
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "Nested":
-        """Read a table; raises ConfigError if it is invalid."""
-
-    def to_table(self) -> dict[str, Any]:
-        """The table that `from_table` reads back to an equal value."""
 
 
 def read_fields(
@@ -74,8 +52,8 @@ def write_fields(value: object) -> dict[str, Any]:
 
 
 def _written(item: Any) -> Any:
-    if isinstance(item, Nested):
-        return item.to_table()
+    if _is_nested(type(item)):
+        return item.to_table() if hasattr(item, "to_table") else write_fields(item)
     return [*map(_written, item)] if isinstance(item, tuple) else item
 
 
@@ -102,16 +80,17 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     elif not isinstance(hint, type):
         message = f"{key} has the type {hint}, which cannot be read from TOML"
         raise ConfigError(message, key=key, code="wrong-type")
-    elif issubclass(hint, Nested) and isinstance(value, Mapping):
+    elif _is_nested(hint) and isinstance(value, Mapping):
         with error_context(key):
-            return hint.from_table(value)
+            own = getattr(hint, "from_table", None)
+            return own(value) if own else read_fields(hint, value)
     elif (hint is bool or not isinstance(value, bool)) and isinstance(value, hint):
         return value
     raise invalid(key, value, f"must be {_describe(hint)}", code="wrong-type")
 
 
 def _is_nested(hint: Any) -> bool:
-    return isinstance(hint, type) and issubclass(hint, Nested)
+    return isinstance(hint, type) and (is_dataclass(hint) or hasattr(hint, "from_table"))
 
 
 def _describe(hint: Any) -> str:

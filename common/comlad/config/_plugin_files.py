@@ -237,11 +237,8 @@ def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
     is_edited = any(known.get(file, digest) != digest for file, digest in files.items())
     stale = {*map(str, files if is_edited else {path} - known.keys())}
     for name, module in list(sys.modules.items()):
-        if (
-            name != "__main__"
-            and type(module) is ModuleType
-            and vars(module).get("__file__") in stale
-        ):
+        is_stale = type(module) is ModuleType and vars(module).get("__file__") in stale
+        if is_stale and name != "__main__":
             del sys.modules[name]
 
 

@@ -3,7 +3,7 @@
 from functools import cache
 from inspect import get_annotations
 from math import inf, isfinite
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, cast, get_args
 
 from comlad.config._checks import require
 
@@ -23,7 +23,7 @@ class Validated:
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        for name, is_valid, requirement in _ranges(type(self)):
+        for name, is_valid, requirement in _ranges(cast("Any", type(self))):
             if (value := getattr(self, name)) is not None:
                 require(is_valid(value), name, value, requirement)
 
@@ -36,5 +36,5 @@ def _ranges(cls: Any) -> list[tuple[Any, ...]]:
         for base in reversed(cls.__mro__)
         for name, hint in get_annotations(base).items()
         for option in (hint, *get_args(hint))
-        if len(metadata := getattr(option, "__metadata__", ())) == 2 and callable(metadata[0])
+        if len(metadata := [*getattr(option, "__metadata__", ())]) == 2 and callable(metadata[0])
     ]

@@ -3,13 +3,13 @@
 # Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
 # mypy: disable-error-code="misc"
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path, PurePath
 from typing import Any, ClassVar, Literal, Self
 
-from comlad.config import is_reference, read_fields, require, write_fields
+from comlad.config import is_reference, require
 from comlad.errors import ConfigError
 from comlad.problems._model_files import (
     FILES,
@@ -41,13 +41,6 @@ class Lora:
         valid = self.alpha is None or 0 < self.alpha < inf
         require(valid, "alpha", self.alpha, "must be a positive number")
         require(self.targets != (), "targets", [], "must name at least one layer")
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "Lora":
-        return read_fields(cls, table)
-
-    def to_table(self) -> dict[str, Any]:
-        return write_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ from expected_errors import raises
 from samples import first_plan, small
 
 from comlad.attacks import ATTACKS, Schedule
+from comlad.config import read_fields
 from comlad.engine import device_messages
 from comlad.experiment import Prepared, read_experiment, write_experiment
 from comlad.session import Simulation
@@ -104,7 +105,7 @@ def test_selective_omission_withholds_exactly_the_chosen_classes() -> None:
     ],
 )
 def test_a_schedule_selects_rounds(table: dict[str, Any], expected: list[int]) -> None:
-    schedule = Schedule.from_table(table)
+    schedule = read_fields(Schedule, table)
 
     assert [t for t in range(8) if schedule.is_active(t, 4, KEY)] == expected
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from comlad.config import is_reference, loaded_function, require
+from comlad.config import is_reference, loaded_function, require, write_fields
 from comlad.datasets import listed
 from comlad.problems._model_files import check_model_files
 from comlad.problems._neural_network import blaming, setting_error
@@ -148,7 +148,7 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
         target_modules=list(targets),
         task_type=task,
     )
-    with _loading("lora", lora.to_table(), "peft"), warnings.catch_warnings():
+    with _loading("lora", write_fields(lora), "peft"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
         try:
             module = peft.get_peft_model(module, config)
