@@ -199,13 +199,9 @@ class Model:
 
 @restoring_torch_threads()
 def load_model(directory: str | Path) -> Model:
-    """Load the final model of a run. If a Python file defines the network, it is executed.
+    """Load the final model from a run directory. A Python file that defines it is executed.
 
-    Args:
-        directory: The output directory of `comlad run` or `comlad-server`.
-
-    Raises:
-        ConfigError: The directory contains no model that predicts labels.
+    Raises ConfigError if the directory contains no model that predicts labels.
     """
     directory = Path(directory)
     if not (file := directory / "model.json").is_file():
@@ -225,9 +221,8 @@ def load_model(directory: str | Path) -> Model:
         expected = f"experiment.toml describes {objective.dimension} parameters"
         message = f"model.npy has shape {parameters.shape}, but {expected}"
         raise ConfigError(message, code="mismatch")
-    objective = objective.with_buffers(
-        read_start_buffers(str(directory), objective.initial_buffers())
-    )
+    buffers = read_start_buffers(str(directory), objective.initial_buffers())
+    objective = objective.with_buffers(buffers)
     return Model(problem, objective, encoding, parameters, description.get("largest"))
 
 

@@ -42,10 +42,8 @@ _pool = cache(fork_safe_pool)
 class Rows:
     """A virtual matrix of finite vectors in their receive buffers; `rows[:, columns]` is a copy.
 
-    Args:
-        vectors: For each vector, its ascending indices (None if it is dense) and its values.
-        dimension: Q.
-        dtype: The default dtype of a block.
+    Each vector is given as its ascending indices (None if it is dense) and its values. `dtype` is
+    the default dtype of a block.
     """
 
     def __init__(

@@ -150,15 +150,11 @@ class SparseAggregator(Protocol):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        """Aggregate n sparse vectors into shape (Q,); assumes no `shortfall`.
+        """Aggregate n sparse vectors into shape (Q,), with Q = `dimension`; assumes no `shortfall`.
 
-        Args:
-            indices: The concatenated coordinates of all vectors.
-            values: The values at those coordinates; all other values are zero.
-            n: The number of vectors; with weights, W.
-            dimension: Q.
-            context: As for `__call__`, except that `previous` covers the same Q coordinates and
-                `weights` has one entry per value.
+        `indices` and `values` are concatenated over all vectors; all other values are zero. With
+        weights, n is W and `context.weights` has one entry per value. `context.previous` covers the
+        same Q coordinates.
         """
 
 

@@ -171,11 +171,7 @@ def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
 def _sort_by_group(
     columns: Indices, values: NDArray[np.float64]
 ) -> tuple[Indices, NDArray[np.float64]]:
-    """Sort values by column, then by sign, then by descending magnitude.
-
-    Returns:
-        Each value's group (2 · column, plus 1 if the value is negative) and its magnitude.
-    """
+    """Sort by group (2 · column, plus 1 if negative), then by descending magnitude; return both."""
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)
     if not (singles == values).all() or columns.max(initial=0) >= 2**31:

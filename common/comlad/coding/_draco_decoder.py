@@ -44,8 +44,7 @@ class ReceivedRows:
         scale: The largest magnitude in a typical row.
         max_errors: The number of errors that the code can still locate.
         row_norm: The typical norm of a row, in units of `scale`.
-        tolerance: The largest root mean square of a codeword's parity checks, relative to
-            `row_norm`.
+        tolerance: The largest RMS of a codeword's parity checks, relative to `row_norm`.
     """
 
     code: ReedSolomonCode

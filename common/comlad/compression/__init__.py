@@ -10,8 +10,6 @@ from comlad.compression._protocol import (
     Compressor,
     Draws,
     HasErrorBounds,
-    MaskScope,
-    Preserved,
     Sparsifier,
     SupportsMask,
     compress_all,
@@ -25,7 +23,6 @@ from comlad.compression._quantizers import Qsgd, ScaledSign, StochasticQuantizat
 from comlad.compression._random_sparsification import RandomSparsification
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
 from comlad.compression._round_robin import RoundRobin
-from comlad.compression._sparsity import DataIndependentSparsifier
 from comlad.compression._top_k import TopK
 from comlad.config import Registry
 
@@ -35,14 +32,11 @@ __all__ = [
     "Chain",
     "ChunkQuantization",
     "Compressor",
-    "DataIndependentSparsifier",
     "Draws",
     "HasErrorBounds",
     "Identity",
-    "MaskScope",
     "Natural",
     "Payload",
-    "Preserved",
     "Qsgd",
     "RandomSparsification",
     "RoundRobin",

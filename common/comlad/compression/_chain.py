@@ -45,9 +45,8 @@ class Chain:
     orthogonal to y − g.
 
     Args:
-        first: The sparsifier. It rounds the kept values to its `dtype` before stage 2
-            compresses them, unless that is "float64".
-        second: The compressor for the kept values.
+        first: The sparsifier. It rounds the kept values to its `dtype` before `second` compresses
+            them, unless that is "float64".
     """
 
     first: Sparsifier
@@ -141,11 +140,7 @@ class Chain:
 
 
 def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
-    """Combine one or two compressors into one.
-
-    Raises:
-        ConfigError: There are no stages or more than two, or they cannot be chained.
-    """
+    """Combine one or two compressors into one; raises ConfigError if they cannot be chained."""
     if not 1 <= len(stages) <= 2:
         raise ConfigError(
             f"[[compressor]] has {len(stages)} stages; use one compressor, or a sparsifier "
@@ -177,14 +172,9 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
 def keep_for_bits(bits: float, compressor: Compressor) -> float:
     """The fraction `keep`, at most 1, at which a large vector takes `bits` bits per coordinate.
 
-    The size includes the values, their scales, and the Rice code of random indices.
-
-    Args:
-        bits: The average over all coordinates, including those that are not kept.
-        compressor: A built-in sparsifier, or a chain that starts with one; its `keep` is ignored.
-
-    Raises:
-        ConfigError: `bits` is not positive, or the compressor has no `keep`.
+    `bits` is averaged over all coordinates, and includes the values, their scales and the Rice code
+    of random indices. The compressor must start with a built-in sparsifier, whose `keep` is
+    ignored. Raises ConfigError otherwise, or if `bits` is not positive.
     """
     require(0 < bits < inf, "bits", bits, "must be a positive number")
     first, *second = chain_stages(compressor)

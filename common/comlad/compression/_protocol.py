@@ -71,11 +71,8 @@ class Compressor(Protocol):
         Afterwards the server always rejects non-finite values, and indices that are unsorted or
         out of range.
 
-        Args:
-            values: `Payload.value_bytes` as received.
-            indices: `Payload.index_bytes` as received.
-            dimension: Q.
-            mask: The coordinates that the server chose (see `SupportsMask`), or None.
+        `values` and `indices` are the received `Payload.value_bytes` and `Payload.index_bytes`.
+        `mask` has the coordinates that the server chose (see `SupportsMask`), if any.
 
         Raises:
             MessageError: The bytes are not in the format of `compress`.

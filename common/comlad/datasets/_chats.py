@@ -92,9 +92,8 @@ def _encoded(form: str, record: dict[str, Any], tokenizer: Any) -> tuple[Array, 
         return ids, None
     starts, stops = np.array([(0, 0)] * len(first) + found["offset_mapping"]).T
     # A token of only spaces can have an empty range, at its end.
-    return ids, np.any(
-        [(np.minimum(starts, stops - 1) < b) & (stops > a) for a, b in spans], axis=0
-    )
+    overlaps = [(np.minimum(starts, stops - 1) < b) & (stops > a) for a, b in spans]
+    return ids, np.any(overlaps, axis=0)
 
 
 def _messages(form: str, record: dict[str, Any]) -> tuple[list[Any], int]:

@@ -28,11 +28,8 @@ def read_device_samples(
 ) -> dict[int, Samples]:
     """Read and arrange the samples of some devices; return them unscaled, by ascending id.
 
-    Args:
-        problem: The problem as announced by the server.
-        source: A data source, in which {device} stands for the device id.
-        devices: The device ids.
-        private: Mark samples with invalid values as empty instead of raising ConfigError.
+    In `source`, {device} stands for the device id. With `private`, samples with invalid values are
+    marked as empty instead of raising ConfigError.
     """
     if len(devices) > 1 and DEVICE_ID not in source:
         hint = "each device of the process needs its own data"
@@ -81,15 +78,10 @@ def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: 
 def hold_out(
     problem: SampleData, arrays: Arrays, keys: Mapping[int, bytes]
 ) -> tuple[Arrays, dict[int, Arrays]]:
-    """Hold out the samples on which devices report their metrics.
+    """Hold out the samples of `device_arrays` on which devices report their metrics.
 
-    Args:
-        problem: Its `held_out` is the fraction to hold out.
-        arrays: The result of `device_arrays`.
-        keys: The random key of each reporting device, by id.
-
-    Returns:
-        The remaining training arrays, and the held-out `features` and `labels` by device id.
+    `keys` has the random key of each reporting device. Returns the remaining training arrays, and
+    the held-out `features` and `labels` by device id.
     """
     sizes = arrays["sizes"].copy()
     ends = np.cumsum(sizes)
@@ -152,16 +144,8 @@ def described_encoding(problem: SampleData) -> Encoding:
         scales = Scales(np.array(problem.means), np.array(problem.deviations))
     if problem.label_scale:
         label_scale = Scales(*np.array(problem.label_scale)[:, None])
-    shape, classes = problem.sample_shape, problem.class_labels
-    return Encoding(
-        problem.label,
-        shape,
-        problem.columns,
-        classes,
-        scales,
-        label_scale,
-        problem.has_raw_labels(),
-    )
+    layout = problem.label, problem.sample_shape, problem.columns, problem.class_labels
+    return Encoding(*layout, scales, label_scale, problem.has_raw_labels())
 
 
 def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subsets: int) -> Data:

@@ -235,13 +235,8 @@ class SampleData(Validated):
         samples = self.read_subsets(subsets)
         labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
         classes = self.class_labels or self.classes_of(self.data, labels)
-        encoding = Encoding(
-            self.label,
-            samples.features.shape[1:],
-            samples.columns,
-            classes,
-            raw_labels=self.has_raw_labels(),
-        )
+        shape, is_raw = samples.features.shape[1:], self.has_raw_labels()
+        encoding = Encoding(self.label, shape, samples.columns, classes, raw_labels=is_raw)
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
         if self.standardizes(encoding.shape):

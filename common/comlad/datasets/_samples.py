@@ -152,11 +152,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple
     check_data(kind in "biufU", source, f"{y} must be numbers or strings", "wrong-type")
     is_finite = kind != "f" or np.isfinite(labels).all()
     check_data(is_finite, source, f"{y} must be finite", "not-finite")
-    if (
-        features.ndim < 2
-        or labels.shape[:1] != features.shape[:1]
-        or 0 in features.shape[1:] + labels.shape[1:]
-    ):
+    is_empty = 0 in features.shape[1:] + labels.shape[1:]
+    if features.ndim < 2 or labels.shape[:1] != features.shape[:1] or is_empty:
         problem = f"{x} and {y} have shapes {features.shape} and {labels.shape}"
         raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")
     check_data(len(labels) > 0, source, f"{x} contains no samples", "missing")

@@ -25,10 +25,8 @@ _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
     """Read a data source; raises ConfigError if it is missing or malformed.
 
-    Args:
-        source: A name in `NAMED`, the path of a file or directory, or FILE.py:FUNCTION.
-        label: The label column of a table.
-        owner: The owner column of a table.
+    `source` is a name in `NAMED`, the path of a file or directory, or FILE.py:FUNCTION. `label` and
+    `owner` name columns of a table.
     """
     problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
     check_data(DEVICE_ID not in source, source, problem)

@@ -37,14 +37,10 @@ def is_table_file(source: str) -> bool:
 def read_table(
     source: str, label: str, owner: str | None, columns: Sequence[str] | None = None
 ) -> Samples:
-    """Read a table with one sample per row.
+    """Read a table with one sample per row; all columns but `label` and `owner` are features.
 
-    Args:
-        source: The path of the file.
-        label: The label column, which contains numbers or class names.
-        owner: The owner column. All remaining columns are features.
-        columns: The features to read for a prediction. Other columns are then ignored, and labels
-            are used only if every row has one.
+    For a prediction, `columns` names the features. Other columns are then ignored, and labels are
+    used only if every row has one.
     """
     names, features, texts, unit, rows = _Reader(source, label, owner, columns).read()
     if not (finite := np.isfinite(features)).all():

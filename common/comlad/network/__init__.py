@@ -1,11 +1,10 @@
 """The `[network]` table of an experiment, and a model of its links that needs no clock."""
 
-from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace, packet_bytes
+from comlad.network._link import Channel, Link, Outage, Rate, Trace, packet_bytes
 from comlad.network._table import PROFILES, Network
 from comlad.network._timeline import Exchange, Fleet, Timeline
 
 __all__ = [
-    "PACKET_BYTES",
     "PROFILES",
     "Channel",
     "Exchange",

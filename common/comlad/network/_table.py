@@ -112,7 +112,6 @@ class _LinkKeys(_Table):
     RENAMED: ClassVar = {
         **dict.fromkeys(("rtt", "latency", "delay"), "rtt_ms, the round-trip time in milliseconds"),
         "trace": 'uplink = { trace = "FILE" } and downlink = { trace = "FILE" }',
-        "namespaces": "an empty [network] table for unlimited links",
     }
 
     profile: str | None = None

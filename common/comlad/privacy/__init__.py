@@ -1,13 +1,7 @@
 """Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant."""
 
 from comlad.privacy._accounting import MAX_EPSILON, MIN_DELTA, epsilon_of, mu_of
-from comlad.privacy._mechanism import (
-    Mechanism,
-    NoisyGradients,
-    SimulatedMechanism,
-    noisy_gradients,
-    with_noise,
-)
+from comlad.privacy._mechanism import Mechanism, NoisyGradients, noisy_gradients, with_noise
 from comlad.privacy._settings import (
     NO_REPORTS,
     PRIVATE_ESTIMATORS,
@@ -29,7 +23,6 @@ __all__ = [
     "Mechanism",
     "NoisyGradients",
     "Privacy",
-    "SimulatedMechanism",
     "check_delta",
     "check_guarantee",
     "describe_guarantee",

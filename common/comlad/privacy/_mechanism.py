@@ -87,12 +87,8 @@ def noisy_gradients(
 ) -> NDArray[Any]:
     """Compute v for each of M subsets, in the objective's type, shape (M, Q).
 
-    Args:
-        objective: A `ClippingObjective`.
-        model: Shape (Q,).
-        subsets: Shape (M,).
-        clips: C for each record of the objective, and 0 for an empty one, shape (m,).
-        noise: C σ ξ, shape (M, Q).
+    `objective` is a `ClippingObjective`. `clips` has C for each of its records and 0 for an empty
+    one, shape (m,). `noise` is C σ ξ, shape (M, Q).
     """
     clipping = cast("ClippingObjective", objective)
     vectors = clipping.clipped_gradients(model, subsets, clips) + noise

@@ -155,14 +155,10 @@ class Privacy:
     def describe(
         self, rounds: int, dimension: int, devices: int, records: Sequence[int], spent: str = ""
     ) -> list[str]:
-        """The lines that programs print before a run: the guarantee and its expected cost.
+        """The lines to print before a run: the guarantee, `spent`, and the expected cost.
 
-        Args:
-            rounds: T.
-            dimension: Q.
-            devices: n, the number of vectors in a round.
-            records: The known record counts m. The other devices are assumed to be similar.
-            spent: Appended to the guarantee.
+        `devices` is the number of vectors in a round. `records` has the known record counts; the
+        other devices are assumed to be similar.
         """
         each = f"each of {sum(records):,} records" if records else "each record"
         guarantee = (

@@ -43,7 +43,6 @@ def device_table(
     """Format the table: two header lines, one line per device, and up to three lines of totals.
 
     Args:
-        status: The status of the run.
         groups: The column groups. Empty columns are omitted, and "reason" always comes last.
         limit: The maximum number of device rows. Excluded, offline and late devices take
             priority, then those with the most faults, the least counted, the stalest, and those

@@ -9,15 +9,12 @@ from comlad.runs._bytes import readable_bytes
 
 
 class Finding(NamedTuple):
-    """A failed audit.
+    """A failed audit of a device's reply in a round.
 
     Args:
-        device: The audited device.
-        round: The round of the audited reply.
         kind: "wrong" if the reply differs from the recomputed one, "earlier" if a lookback found a
             wrong reply, "unanswered" if the device did not send its estimator state, "key" if it
             shares its key with an excluded device.
-        reason: A human-readable explanation.
         out: True if the device is excluded from the run as a result.
     """
 

@@ -17,12 +17,7 @@ _TOP_LEVEL = ("loss", "accuracy")
 
 
 class Estimates(NamedTuple):
-    """The server's estimates of the devices' gradients after a round.
-
-    Args:
-        model: The model at which the devices computed gradients in the round.
-        states: The server's estimator states by device id.
-    """
+    """The model x_t of a round, and the server's estimator states after it, by device id."""
 
     model: NDArray[np.float64]
     states: Mapping[int, StateVectors]

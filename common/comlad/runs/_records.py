@@ -192,15 +192,7 @@ class RoundRecord:
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
-        """Read a record from a line of rounds.jsonl.
-
-        Raises:
-            ConfigError: The line has the format of an earlier version.
-            KeyError: A required key is missing.
-        """
-        if "refused" in line:
-            message = "the file was written by an earlier version of comlad; repeat the run"
-            raise ConfigError(message, code="unreadable")
+        """Read a record from a line of rounds.jsonl; raises KeyError if a key is missing."""
         claimed = line.get("claimed", {})
         return cls(
             round=line["round"],
@@ -255,14 +247,7 @@ def measure_replies(
     distances: Mapping[int, float],
     stream_seconds: Mapping[tuple[int, ...], float],
 ) -> ReplyMeasures:
-    """The measurements of the accepted replies of a round.
-
-    Args:
-        devices: The number of devices, N.
-        accepted: The devices whose reply was accepted.
-        distances: Each device's distance from the aggregate; empty if not measured.
-        stream_seconds: The reply time of each stream; empty for in-process runs.
-    """
+    """Measure the accepted replies of N = `devices`; empty inputs mean not measured."""
     seconds = {device: time for stream, time in stream_seconds.items() for device in stream}
     return {
         name: [finite(numbers.get(i, math.nan)) if i in accepted else None for i in range(devices)]
