@@ -14,7 +14,8 @@ from comlad_deploy.compose import compose_file
 ROOT = Path(__file__).parents[2]
 METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))
-DRAWN = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
+PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
+DRAWN = [target["expr"] for panel in PANELS for target in panel["targets"]]
 PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
 TABLE = PAGE.partition("| Query | Result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
@@ -50,7 +51,7 @@ def test_rates_are_divided_by_those_of_the_same_server(query: str) -> None:
 
 
 def test_legends_name_labels_that_exist(labels: dict[str, set[str]]) -> None:
-    for panel in DASHBOARD["panels"]:
+    for panel in PANELS:
         for target in panel["targets"]:
             name, _ = selected(target["expr"])[0]
             assert set(re.findall(r"\{\{(\w+)\}\}", target["legendFormat"])) <= labels[name]
