@@ -32,7 +32,7 @@ help:
 	@echo "make examples-test run the scripts in examples/ (installs MONAI, Lightning and Opacus)"
 	@echo "make flower-test   Flower strategy tests (installs Flower into $(VENV)-flower)"
 	@echo "make nvflare-test  NVFlare aggregator tests (installs NVFlare into $(VENV)-flower)"
-	@echo "make cluster-test  Compose and Kubernetes tests (several minutes, needs Docker)"
+	@echo "make cluster-test  Compose, Kubernetes and systemd tests (several minutes, needs Docker)"
 	@echo "make check   check formatting, lint, types, import layers and the .proto files"
 	@echo "make hooks   run the quick checks before every commit (pre-commit)"
 	@echo "make coverage      measure the coverage of make test, or of TESTS=PATH"
@@ -93,7 +93,7 @@ nvflare-test: $(VENV)-flower/.nvflare
 
 # The Kubernetes tests run only if KUBERNETES_LOAD is set; see docs/guides/kubernetes.md.
 cluster-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py tests/deploy/test_kubernetes_cluster.py
+	$(BIN)/pytest -m docker tests/deploy
 
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
