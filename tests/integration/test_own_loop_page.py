@@ -1,22 +1,20 @@
 """The script and the experiment of docs/guides/own-loop.md, compared with FedAvg by hand."""
 
-import re
-import shlex
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from cluster import run_comlad, summary_in
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES, copy_examples, run_script
 from safetensors.numpy import load_file
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")
 
-PAGE = next(Path(__file__).parents[2].glob("docs/**/own-loop.md")).read_text()
-SCRIPT, EXPERIMENT, COMMANDS = re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)[:3]
+SCRIPT = (EXAMPLES / "pytorch/train.py").read_text("utf-8")
+COMMANDS = code_blocks(read_page("docs/guides/own-loop.md"), "sh")[0]
 
 
 def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
@@ -25,7 +23,7 @@ def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
 
     sites: list[dict[str, Any]] = [{} for _ in range(5)]
     for site in sites:
-        exec(SCRIPT[: SCRIPT.index('if "--initial"')], site)
+        exec(SCRIPT, site)
         site["rng"] = torch.get_rng_state()
     for _ in range(rounds):
         for device, site in enumerate(sites):
@@ -44,20 +42,19 @@ def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
 
 
 def test_matches_fedavg_by_hand_and_withstands_the_attacker(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(SCRIPT)
-    (tmp_path / "digits.toml").write_text(EXPERIMENT)
-    initial, run = (shlex.split(line)[1:] for line in COMMANDS.splitlines())
+    example = copy_examples(tmp_path) / "pytorch"
     changes = "rounds=3", "devices.byzantine=0", "devices.tolerate=0", "aggregator={kind='mean'}"
     honest = ["--out=honest", "--engine=inprocess", *(f"--set={each}" for each in changes)]
 
-    subprocess.run([sys.executable, *initial], cwd=tmp_path, check=True)
-    runs = [run_comlad(*words, cwd=tmp_path) for words in (run, ["run", "digits.toml", *honest])]
+    run_script(COMMANDS, tmp_path)
+    done = run_comlad("run", "experiment.toml", *honest, cwd=example)
 
-    assert [each.returncode for each in runs] == [0, 0], [each.stderr for each in runs]
-    saved = load_file(tmp_path / "honest/model.safetensors")
+    assert COMMANDS in read_page("README.md")
+    assert done.returncode == 0, done.stderr
+    saved = load_file(example / "honest/model.safetensors")
     for name, expected in fedavg_by_hand(3)[0].items():
         np.testing.assert_allclose(saved[name], expected, atol=1e-5, err_msg=name)
-    attacked = summary_in(tmp_path / "out/digits")["sites"]["metrics"]["accuracy"]
+    attacked = summary_in(example / "out/pytorch")["sites"]["metrics"]["accuracy"]
     reference = fedavg_by_hand(20)[1]
     print(f"accuracy: {attacked:.3f} under attack, {reference:.3f} with FedAvg and no attacker")
     assert attacked >= reference - 0.03 > 0.85
