@@ -32,8 +32,7 @@ from comlad_lab.replay import describe_decoding, participation_in, undecoded_in,
 from comlad_lab.scripts import running_scripts
 from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
-from comlad_lab.view.track import tracked
-from comlad_lab.view.trackers import Kind, check_installed
+from comlad_lab.view.track import Kind, check_installed, tracked
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
 from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
 from comlad_server.dashboard import Dashboard

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from comlad.config import EXPIRY_WARNING_S
 from comlad.runs import (
@@ -29,6 +29,9 @@ _FAULT_NAMES = {
     "cut_off": "closed connections",
     "repeated": "extended rounds",
 }
+# The column groups of the device table.
+_COUNTS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
+_DETAILS: Final = ("reported", "claimed", "measured", "reason")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _OTHER_LINES = 7
 
@@ -113,22 +116,8 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(),
         Text("; ".join([_devices_text(status), *faults])),
     ]
-    table = device_table(
-        status,
-        [
-            "state",
-            "replies",
-            "staleness",
-            "mean_staleness",
-            "bytes",
-            "reported",
-            "claimed",
-            "measured",
-            "reason",
-        ],
-        limit=max(height - _OTHER_LINES - len(lines), 1),
-        width=width,
-    )
+    limit = max(height - _OTHER_LINES - len(lines), 1)
+    table = device_table(status, _COUNTS + _DETAILS, limit=limit, width=width)
     rows = Text("\n".join(table[2:]))
     for connection, color in _CONNECTION_COLORS.items():
         rows.highlight_words([f"  {connection}  "], color)
