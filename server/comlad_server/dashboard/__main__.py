@@ -44,6 +44,4 @@ def main(link: socket.socket, listener: str) -> None:
 
 
 if __name__ == "__main__":
-    run_side_process(
-        main, niceness=5
-    )  # the dashboard must stay responsive while the run uses all cores
+    run_side_process(main, niceness=5)  # it must stay responsive while the run uses all cores

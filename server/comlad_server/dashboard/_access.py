@@ -29,9 +29,8 @@ class Access:
         """Return the reason to refuse a request, or an empty string to allow it."""
         if not self.token:
             host = headers.get("Host", "")
-            return (
-                "" if is_localhost_or_ip(host) else f"use localhost or an IP address, not {host!r}"
-            )
+            reason = f"use localhost or an IP address, not {host!r}"
+            return "" if is_localhost_or_ip(host) else reason
         cookies = headers.get("Cookie", "").split(";")
         if is_watcher or any(_equal(c.strip(), f"{self.cookie}={self.token}") for c in cookies):
             return ""

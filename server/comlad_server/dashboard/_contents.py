@@ -1,8 +1,10 @@
 """The dashboard's data for one run: status, downsampled curves and mean distances."""
 
+import math
 import os
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -10,11 +12,12 @@ from typing import Any
 from comlad.config import read_fields
 from comlad.engine import Devices, byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
-from comlad_server.dashboard._curve import Curve
 
 _MEAN_ROUNDS = 10
 _SELECTION = ("best", "stopped_early")
 _AXES = ("rounds", "up_message_bytes", "seconds")
+
+_Row = Mapping[str, float]  # from `Totals.row`
 
 
 def find_runs(root: Path, depth: int) -> list[Path]:
@@ -83,6 +86,54 @@ class RunContents:
     def _add_sites(self, combined: Mapping[str, float]) -> None:
         if metrics := site_metrics(combined):
             self._sites.add(self._axes | metrics, metrics)
+
+
+class Curve:
+    """The rows of the evaluated rounds, or of all rounds if the server does not evaluate.
+
+    Beyond `limit` rows, rounds are grouped into ranges of 2, 4, 8, ... A range keeps each metric's
+    minimum, maximum and a NaN, so that a plot still shows every peak and gap.
+    """
+
+    def __init__(self, limit: int = 1000) -> None:
+        self._limit, self._width = limit, 1  # the width is the number of rounds in a range
+        self._metrics: tuple[str, ...] = ()
+        self._rows: list[_Row] = []
+
+    def add(self, row: _Row, metrics: Collection[str]) -> None:
+        """Add the next round; `metrics` names the values that come from an evaluation."""
+        if metrics and not self._metrics:  # drop the rounds before the first evaluation
+            self._rows, self._width = [], 1
+        if metrics or not self._metrics:
+            self._metrics = tuple(metrics)
+            self._rows.append(row)
+        if len(self._rows) > self._limit:
+            self._downsample()
+            while len(self._rows) > 0.75 * self._limit and self._width <= row["rounds"]:
+                self._width *= 2
+                self._downsample()
+
+    def columns(self) -> dict[str, list[float | None]]:
+        """The values by name, in round order; None marks a missing value."""
+        rows = {row["rounds"]: row for row in self._rows}.values()  # the last one of a round counts
+        names = dict.fromkeys(name for row in rows for name in row)
+        return {name: [_finite(row.get(name, math.nan)) for row in rows] for name in names}
+
+    def _downsample(self) -> None:
+        rows = self._rows
+        kept = {0, len(rows) - 1}
+        for _, group in groupby(range(len(rows)), lambda i: rows[i]["rounds"] // self._width):
+            indices = [*group]
+            for name in self._metrics or ("update_norm",):
+                values = {i: rows[i].get(name, math.nan) for i in indices}
+                gaps = [i for i in indices if math.isnan(values[i])]
+                ranked = sorted(values.keys() - gaps, key=values.__getitem__)
+                kept.update(gaps[-1:], ranked[:1], ranked[-1:])
+        self._rows = [rows[i] for i in sorted(kept)]
+
+
+def _finite(value: float) -> float | None:
+    return None if math.isnan(value) else value
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:

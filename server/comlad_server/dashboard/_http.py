@@ -190,9 +190,8 @@ class _Connection(web.RequestHandler):
         self.client, self.has_request, self._received = client, False, 0
         self.timer = loop.call_later(_TIMEOUT_S, self.drop)
         context = None if keys is None else keys.context()
-        self._start = loop.create_task(
-            loop.connect_accepted_socket(lambda: self, client, ssl=context)
-        )
+        handshake = loop.connect_accepted_socket(lambda: self, client, ssl=context)
+        self._start = loop.create_task(handshake)
         self._start.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
 
     def restart_timer(self) -> None:

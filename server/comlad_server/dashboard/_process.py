@@ -99,9 +99,8 @@ class Dashboard:
 
         warn = partial(logger.warning, "the dashboard failed, but the run continues: %s")
         listener = self._listener.fileno()
-        self._process = SideProcess(
-            ["comlad_server.dashboard", str(listener)], warn, answer, [listener]
-        )
+        command = ["comlad_server.dashboard", str(listener)]
+        self._process = SideProcess(command, warn, answer, [listener])
         self._listener.close()
 
     def wait(self) -> None:
