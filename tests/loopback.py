@@ -31,7 +31,8 @@ from comlad.experiment import (
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
 from comlad_device._final_model import FinalModel
-from comlad_server._server import ServerOptions, serve
+from comlad_server._options import ServerOptions
+from comlad_server._server import serve
 
 __all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
 

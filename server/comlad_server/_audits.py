@@ -37,7 +37,6 @@ from comlad.wire import (
     parse_state_chunk,
 )
 from comlad_server._connections import Connections
-from comlad_server._events import Observer
 from comlad_server._hooks import ServerHook
 from comlad_server._limits import ProgressTimer
 from comlad_server._peers import Call, Peers
@@ -67,21 +66,15 @@ class Audits(ServerHook):
     """Drives an `Auditor` over the network. Bans in the run's `directory` survive a restart."""
 
     def __init__(
-        self,
-        auditor: Auditor,
-        connections: Connections,
-        directory: Path,
-        observe: Observer,
-        peers: Peers,
+        self, auditor: Auditor, connections: Connections, directory: Path, peers: Peers
     ) -> None:
         self._auditor, self._method, self._connections = auditor, auditor.method, connections
-        self._peers, self._directory, self._observe = peers, directory, observe
+        self._peers, self._directory = peers, directory
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._uploads: dict[StateRequest, _Upload] = {}
-        state = self._method.state  # an optimizer also keeps a counter
-        self._max_bytes = estimator_state_bound(
-            self._method.width, state.vectors + state.has_optimizer
-        )
+        state = self._method.state
+        vectors = state.vectors + state.has_optimizer  # an optimizer also keeps a counter
+        self._max_bytes = estimator_state_bound(self._method.width, vectors)
         self._seconds = math.inf  # the duration of the last computation
         # The duration of a round excludes audits, which an attacker could prolong.
         self._round_began, self._longest_round_s = math.inf, 0.0
@@ -105,15 +98,13 @@ class Audits(ServerHook):
             before = self._keys[device].devices if device in self._keys else named
             self._keys[device] = DeviceKey(call.serial_number, before & named)
 
-    def admit(
-        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
-    ) -> None:
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         """Refuse a process whose honest replies could fail an audit."""
         status = Status.FAILED_PRECONDITION
         if not claims.audited:
             reason = "this run is audited, but the device does not support audits"
             raise MessageError(reason, status, key="audited", code="missing")
-        if rounds_alike(self._method, claims.arithmetic, self._build, is_match=has_same_arithmetic):
+        if rounds_alike(self._method, claims.arithmetic, self._build, is_match=is_match):
             return
         if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
             self._auditor.heterogeneous.update(devices)
@@ -129,7 +120,6 @@ class Audits(ServerHook):
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
     def opening(self) -> None:
-        """Start timing a round."""
         self._round_began = time.monotonic()
 
     def closed(self, closed: ClosedRound) -> None:
@@ -216,7 +206,7 @@ class Audits(ServerHook):
 
     def _announce(self, finding: Finding) -> None:
         fields = {"round": finding.round, "device": finding.device, "out": finding.out}
-        self._observe({"event": "caught", **fields, "reason": finding.sentence})
+        self._connections.observe({"event": "caught", **fields, "reason": finding.sentence})
         if finding.out:
             self._connections.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
@@ -260,13 +250,13 @@ class Audits(ServerHook):
 class Rollbacks(ServerHook):
     """Runs the search of a `Rollback` in a thread, so that the server stays responsive."""
 
-    def __init__(self, rollback: Rollback, connections: Connections, observe: Observer) -> None:
-        self._rollback, self._connections, self._observe = rollback, connections, observe
+    def __init__(self, rollback: Rollback, connections: Connections) -> None:
+        self._rollback, self._connections = rollback, connections
 
     async def closing(self) -> None:
         """Raises RoundError if the run is stopped. A resumed run then searches again."""
         if devices := self._rollback.suspects:
-            self._observe({"event": "searching", "devices": devices})
+            self._connections.observe({"event": "searching", "devices": devices})
             steps = self._rollback.search()
             while await asyncio.to_thread(next, steps, False):
                 self._connections.notify()
@@ -274,4 +264,5 @@ class Rollbacks(ServerHook):
 
     def closed(self, closed: ClosedRound) -> None:
         if (record := self._rollback.last) is not None:
-            self._observe({"event": "rollback", **record._asdict(), "reason": record.sentence})
+            fields = {**record._asdict(), "reason": record.sentence}
+            self._connections.observe({"event": "rollback", **fields})

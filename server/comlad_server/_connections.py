@@ -2,8 +2,9 @@
 
 import asyncio
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from itertools import islice
 
 from comlad.config import PeerIdentity
 from comlad.engine import Roster
@@ -24,13 +25,12 @@ from comlad.wire import (
 )
 from comlad_server._device_claims import Claims
 from comlad_server._dispatch import Dispatcher
-from comlad_server._events import Event, FaultEvents, Observer
+from comlad_server._ending import FinalModel, LateDevices
+from comlad_server._events import Observer
 from comlad_server._exchanges import Exchange, is_same_key
-from comlad_server._final_model import FinalModel
 from comlad_server._hooks import ServerHook
-from comlad_server._late_devices import LateDevices
 from comlad_server._limits import ExponentialBackoff, JoinRateLimit
-from comlad_server._link import LinkCounter
+from comlad_server._slow_devices import SlowDevices
 from comlad_server._stream import Stream
 from comlad_server._traffic import TrafficCounter
 from comlad_server.checkpoints import ServerTotals
@@ -44,44 +44,32 @@ _RETURN_S = 5.0
 
 
 class Connections:
-    """The streams of all device processes, and the round that is open on them.
+    """The streams of all device processes, and the round that is open on them."""
 
-    Args:
-        totals: Counts the bytes sent outside rounds, and the peers rejected before they joined.
-        links: Counts the traffic of the network interfaces; None if it is not counted.
-    """
-
-    def __init__(
-        self,
-        roster: Roster,
-        totals: ServerTotals,
-        observe: Observer,
-        links: LinkCounter | None = None,
-    ) -> None:
-        self.roster = roster
-        self.hooks: Sequence[ServerHook] = ()
+    def __init__(self, roster: Roster, totals: ServerTotals, observe: Observer) -> None:
+        self.roster, self.totals, self.observe = roster, totals, observe
+        self.hooks: list[ServerHook] = []
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.ready_devices: set[int] = set()  # the ids of the devices on these streams
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
         self.final = FinalModel()
         self.late = LateDevices(observe)
-        self.traffic = TrafficCounter(totals.setup, observe, links)
-        self._totals, self._observe, self._byte_count = totals, observe, self.traffic.current
-        self._fault_events = FaultEvents(observe)
+        self.slow = SlowDevices(roster.devices, self.warn)
+        self.traffic = TrafficCounter(totals.setup, observe)
+        self._fault_round, self._faults = -1, dict[str, int]()  # announced in it, by kind
         self._streams: dict[int, Stream] = {}  # all streams that have joined, by device id
         self._tokens: dict[bytes, Stream] = {}  # the same streams, by token
-        self.dispatcher = Dispatcher(roster, self._streams, self._byte_count, self._sending)
+        self.dispatcher = Dispatcher(roster, self._streams, self.traffic.current, self._sending)
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
-        self._broadcast_at = 0.0  # the time at which the open round was sent
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
         self._changed = asyncio.Event()
         self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
         """Send a round to its participants, and decide which replies to wait for."""
-        self._broadcast_at, self.dispatcher.opened = time.perf_counter(), opened
+        self.dispatcher.opened = opened
         self.traffic.opened(opened)
         self.dispatcher.open(opened, self._asked(), self.ready_devices)
 
@@ -103,7 +91,7 @@ class Connections:
         if opened is not None and not (exchange is not None and is_empty_reply(data)):
             self._receive_reply(stream, opened, data)
         else:
-            self._byte_count().add_message(Direction.UP, [stream.devices], len(data))
+            self.traffic.current().add_message(Direction.UP, [stream.devices], len(data))
             if opened is None:  # a part of a late reply is lost, and with it the whole reply
                 self.roster.free(stream.devices)
             if exchange is None and not stream.rejections.due_replies:
@@ -115,7 +103,7 @@ class Connections:
 
     def _decline(self, stream: Stream, exchange: Exchange) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
-        if self._open is not None and self._open.plan.round == exchange.round:
+        if self._open is not None and exchange.is_open(self._open):
             # Otherwise an attacker could use up the rounds of any run with a quorum.
             if not isinstance(self._open.replies.method.local, ScriptUpdate):
                 raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
@@ -127,34 +115,41 @@ class Connections:
         self.dispatcher.replied(stream, exchange)
         if self.roster.devices.grace_factor:  # any reply may end or shorten the grace period
             self._changed.set()
-        if self._open is None or self._open.plan.round != exchange.round:
-            for hook in self.hooks:
-                hook.replied_late(exchange)
+        if not exchange.is_open(self._open):
+            self.slow.replied_late(exchange)
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
+        """Pass on a reply and send its Rejections; raises MessageError if there are too many."""
         devices = stream.devices
         # The last chunk of a reply determines its duration; later messages do not change it.
         if opened.is_measured and not opened.cohort.all_replied(devices):
-            seconds = time.perf_counter() - self._broadcast_at
-            if (exchange := self.dispatcher.owed_by(stream)) and exchange.round < opened.plan.round:
-                seconds = time.monotonic() - exchange.sent_at
-            opened.reply_seconds[devices] = round(seconds, 6)
-        self._send_rejections(stream, opened, opened.inbox.receive(devices, data))
+            opened.reply_seconds[devices] = round(self.dispatcher.reply_seconds(stream), 6)
+        rejections = opened.inbox.receive(devices, data)
+        self._announce_faults(opened)
+        try:
+            for message in rejections:
+                stream.send(message)
+        except ConnectionError as error:
+            raise _unexpected(str(error), Status.RESOURCE_EXHAUSTED) from error
+        may_reply_to_older_rounds = stream.rejections.due_replies > 0
+        stream.rejections.message_received(len(rejections))
+        if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
+            raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
         if opened.cohort.all_replied(self.dispatcher.awaited):
             self._changed.set()
 
-    def _send_rejections(self, stream: Stream, opened: OpenRound, rejections: list[bytes]) -> None:
-        """Send Rejections; raises MessageError if the stream has caused too many."""
-        self._fault_events.observe_new(opened.replies)
-        for message in rejections:
-            try:
-                stream.send(message)
-            except ConnectionError as error:
-                raise _unexpected(str(error), Status.RESOURCE_EXHAUSTED) from error
-        may_reply_to_older_rounds = stream.rejections.due_replies > 0
-        stream.rejections.message_received(len(rejections))
-        if not may_reply_to_older_rounds and opened.inbox.is_flooding(stream.devices):
-            raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
+    def _announce_faults(self, opened: OpenRound) -> None:
+        """Emit an event for each rejected or stray reply since the last call."""
+        cohort, number = opened.cohort, opened.plan.round
+        if number != self._fault_round:
+            self._fault_round, self._faults = number, {}
+        for kind, known in (("rejected", cohort.rejected.items()), ("stray", opened.replies.stray)):
+            # Read from the end, so that earlier faults are not visited again for every reply.
+            newest = [*islice(reversed(known), len(known) - self._faults.get(kind, 0))]
+            for i, reason in reversed(newest):
+                if kind == "stray" or i not in cohort.excluded:
+                    self.observe({"event": kind, "round": number, "device": i, "reason": reason})
+            self._faults[kind] = len(known)
 
     # The interface for TrainingService.
 
@@ -192,19 +187,14 @@ class Connections:
             replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
         self._streams.update(dict.fromkeys(stream.devices, stream))
         self._tokens[stream.token] = stream
-        self.traffic.add(stream)
+        if self.traffic.links is not None:
+            self.traffic.links.add(stream)
         self.final.joined(stream)
         if self.final.is_due(stream):
             self._changed.set()
         for device in stream.devices:
             self.roster.readmit(device)
         return self.dispatcher.joined(stream)
-
-    def note_arithmetic(self, event: Event) -> None:
-        """Record the result of a fingerprint comparison, unless an earlier stream had it."""
-        differs = event["event"] == "arithmetic_mismatch"
-        if self.claims.set_build(event["devices"], event["build"], differs):
-            self._observe(event)
 
     def set_ready(self, stream: Stream, resume: Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
@@ -220,7 +210,7 @@ class Connections:
 
     def receive_report(self, stream: Stream, data: bytes) -> None:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
-        self._byte_count().add_message(Direction.UP, [stream.devices], len(data))
+        self.traffic.current().add_message(Direction.UP, [stream.devices], len(data))
         round, reports = parse_report(data, stream.devices)
         if round <= stream.last_reported:
             reason = f"the Report for round {round} follows round {stream.last_reported}"
@@ -256,7 +246,7 @@ class Connections:
         stream.recovered.add(device)
         self._open.cohort.recovered.add(device)
         event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
-        self._observe({"event": event, "round": self._open.plan.round, "device": device})
+        self.observe({"event": event, "round": self._open.plan.round, "device": device})
         return self._open.estimator_states.get(device, {})
 
     def leave(self, stream: Stream) -> None:
@@ -278,7 +268,8 @@ class Connections:
             if self._streams.get(device) is stream:
                 del self._streams[device]
         if had_joined:
-            self.traffic.left(stream, self.ready)
+            byte_count = self.traffic.current() if stream in self.ready else self.totals.setup
+            self.traffic.count([stream], self.ready, byte_count)
         if stream in self.ready:
             self.ready.remove(stream)
             self.ready_devices.difference_update(stream.devices)
@@ -295,7 +286,7 @@ class Connections:
         self._announce("cut_off", stream, reason=reason)
         if self._open is not None:
             self._open.replies.stray.append((stream.devices[0], reason))
-            self._fault_events.observe_new(self._open.replies)
+            self._announce_faults(self._open)
         self._dismiss(stream)  # immediately, so that it receives no further round
 
     def revoke(self, stream: Stream, reason: MessageError) -> None:
@@ -306,10 +297,15 @@ class Connections:
 
     def reject_stranger(self, reason: str) -> None:
         """Count a peer that was rejected before it joined."""
-        self._totals.strangers += 1
-        self._observe({"event": "stranger", "reason": reason})
+        self.totals.strangers += 1
+        self.observe({"event": "stranger", "reason": reason})
 
     # The interface for TrainingRun.
+
+    @property
+    def streams(self) -> list[Stream]:
+        """All streams that have joined."""
+        return [*self._tokens.values()]
 
     @property
     def absent_devices(self) -> list[int]:
@@ -340,11 +336,6 @@ class Connections:
         reason = f"excluded by an audit: device {first} was {banned[first]}"
         return _unexpected(reason, Status.PERMISSION_DENIED)
 
-    def send_to_all(self, message: bytes) -> None:
-        """Send a message to all streams that have joined, before the first round."""
-        for stream in set(self._streams.values()):
-            stream.send(message)
-
     def send_checkpoints(self, rounds: Collection[int]) -> None:
         """Announce the rounds that have checkpoints; idle devices hear with their next round."""
         self._checkpoints = encode_checkpoints(rounds) if rounds else b""
@@ -356,17 +347,10 @@ class Connections:
         """Stop accepting replies until the next round opens."""
         self.dispatcher.opened = None
 
-    def deadline_missed(self, missing: Collection[int]) -> None:
-        """Mark the awaited devices that missed the deadline as stragglers."""
-        for exchange in self.dispatcher.deadline_missed(missing):
-            for hook in self.hooks:
-                hook.overdue(exchange)
-
     def count_traffic(self, byte_count: ByteCount | None = None) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
-        self.traffic.count(
-            self._asked(with_late=True), self.ready, byte_count or self._byte_count()
-        )
+        asked = self._asked(with_late=True)
+        self.traffic.count(asked, self.ready, byte_count or self.traffic.current())
 
     async def wait_for_change(self) -> None:
         """Wait until a stream joins or leaves, or all awaited devices have replied.
@@ -387,13 +371,13 @@ class Connections:
         """Make `wait_for_change` raise RoundError."""
         self._stop_reason = reason
         self.late.stop()
-        self._observe({"event": "stopping", "reason": reason})
+        self.observe({"event": "stopping", "reason": reason})
         self._changed.set()
 
     def interrupt(self) -> None:
         """End all streams of a resumable run, so that the devices try to reconnect."""
         reason = "the run was stopped and may be resumed"
-        for stream in set(self._streams.values()):
+        for stream in self.streams:
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     async def deliver_final_model(self, seconds: float) -> None:
@@ -413,7 +397,7 @@ class Connections:
         """Send Finished and end all streams, except those that still need the final model."""
         busy = [device for device, stream in self._streams.items() if self.final.is_due(stream)]
         self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
-        await self.late.tell({x for x in self._streams.values() if not self.final.is_due(x)})
+        await self.late.tell([each for each in self.streams if not self.final.is_due(each)])
 
     @property
     def _open(self) -> OpenRound | None:
@@ -427,8 +411,12 @@ class Connections:
         streams = {self._streams[device] for device in devices if device in self._streams}
         return streams & self.ready
 
+    def warn(self, warnings: Iterable[str]) -> None:
+        for warning in warnings:
+            self.observe({"event": "warning", "reason": warning})
+
     def _announce(self, event: str, stream: Stream, **fields: str) -> None:
-        self._observe({"event": event, "devices": list(stream.devices), **fields})
+        self.observe({"event": event, "devices": list(stream.devices), **fields})
 
 
 def _unexpected(reason: str, status: Status, key: str = "") -> MessageError:

@@ -1,39 +1,25 @@
-"""Wait for the replies of a round: until its deadline, and longer if too few have arrived."""
+"""Wait for devices to join, and for the replies of a round until its deadline."""
 
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from comlad.engine import SHORTEST_DEADLINE_S, SILENCE_S
 from comlad.errors import RoundError
 from comlad.session import OpenRound
 from comlad_server._connections import Connections
-from comlad_server._events import Observer
+from comlad_server._recorder import Recorder
 
 # The intervals between measurements of the devices' progress, and between log lines about it.
 _MEASURE_S, _LOG_S = 1.0, 30.0
 
 
 class ReplyWait:
-    """The wait for the replies of one round.
+    """The wait for the replies of one round."""
 
-    Args:
-        on_change: Called whenever the wait wakes up; returns True if the run is over.
-        wait_for_device: Returns once a device is connected.
-    """
-
-    def __init__(
-        self,
-        opened: OpenRound,
-        connections: Connections,
-        observe: Observer,
-        on_change: Callable[[], Awaitable[bool]],
-        wait_for_device: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._cohort, self._connections, self._observe = opened.cohort, connections, observe
-        self._on_change, self._wait_for_device = on_change, wait_for_device
+    def __init__(self, opened: OpenRound, connections: Connections, recorder: Recorder) -> None:
+        self._cohort, self._connections, self._recorder = opened.cohort, connections, recorder
         self._roster, self._dispatcher = connections.roster, connections.dispatcher
         self._devices = self._roster.devices
         self._opened_at = self._logged_at = time.monotonic()
@@ -62,8 +48,8 @@ class ReplyWait:
             if devices.too_few == "stop" or not left or not cohort.missing:
                 raise RoundError(reason, code=too_few.code)
             fields = {"round": cohort.round, "reason": reason, "left": left}
-            self._observe({"event": "repeated", **fields})
-            await self._wait_for_device()
+            self._connections.observe({"event": "repeated", **fields})
+            await wait_until_startable(self._connections, self._recorder)
             seconds, left = devices.deadline_s or SILENCE_S, left - 1
             dispatcher.repeat_deadline()
 
@@ -83,10 +69,10 @@ class ReplyWait:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(next_check - now, self._grace_left())):
                     await connections.wait_for_change()
-            if await self._on_change():
+            if await self._recorder.poll():
                 return True
             if not connections.ready and self._roster.shortfall(self._cohort):
-                await self._wait_for_device()  # the deadline is suspended until then
+                await wait_until_startable(connections, self._recorder)  # suspends the deadline
                 end = time.monotonic() + seconds
         return False
 
@@ -111,17 +97,18 @@ class ReplyWait:
 
     def _announce_late(self) -> None:
         if missing := sorted(self._cohort.missing):
-            self._connections.deadline_missed(missing)
+            for exchange in self._dispatcher.deadline_missed(missing):
+                self._connections.slow.overdue(exchange)
             event = {"event": "late", "round": self._cohort.round, "devices": missing}
             if self._devices.deadline_s is None:
                 event["waited_s"] = time.monotonic() - self._opened_at
-            self._observe(event)
+            self._connections.observe(event)
 
     def _announce_waiting(self, now: float) -> None:
         if now - self._logged_at >= _LOG_S and (missing := sorted(self._cohort.missing)):
             self._logged_at = now
             fields = {"round": self._cohort.round, "seconds": now - self._opened_at}
-            self._observe({"event": "long_round", **fields, "devices": missing})
+            self._connections.observe({"event": "long_round", **fields, "devices": missing})
 
     def _has_enough(self) -> bool:
         if not self._roster.shortfall(self._cohort):
@@ -129,3 +116,49 @@ class ReplyWait:
         if self._cohort.missing:
             return self._roster.is_declined(self._cohort)
         return not self._devices.skips_rounds
+
+
+async def wait_for_devices(connections: Connections, max_connections: float) -> None:
+    """Wait for all devices, or until the quorum has been connected for one deadline.
+
+    Raises:
+        RoundError: The connection limit keeps the missing devices out, or the run was stopped.
+    """
+    devices, ready = connections.roster.devices, connections.ready
+    now, deadline_s = asyncio.get_running_loop().time, devices.deadline_s or SHORTEST_DEADLINE_S
+    had_quorum, end = False, now() + deadline_s
+    while missing := connections.absent_count:
+        has_quorum = len(connections.ready_devices) >= (devices.quorum or devices.count)
+        may_be_full = not has_quorum and len(ready) >= max_connections
+        if may_be_full and len({stream.peer for stream in ready}) >= max_connections:
+            raise RoundError(
+                f"{missing} devices cannot join, because ulimit -n allows only "
+                f"{max_connections} connections; raise it, or run more devices per process",
+                code="unavailable",
+            )
+        if has_quorum and not had_quorum:
+            end = now() + deadline_s
+        had_quorum = has_quorum
+        try:
+            async with asyncio.timeout_at(end):
+                await connections.wait_for_change()
+        except TimeoutError:
+            if has_quorum:
+                return
+            connections.observe({"event": "waiting", "devices": connections.absent_devices})
+            end = now() + deadline_s
+
+
+async def wait_until_startable(connections: Connections, recorder: Recorder) -> None:
+    """Wait until enough devices are connected to start a round."""
+    roster, next_event = connections.roster, -math.inf
+    if not roster.can_start(connections.ready_devices):
+        await recorder.record_all()  # the wait may be long
+    while not roster.can_start(connections.ready_devices):
+        if roster.is_empty:
+            raise RoundError("all devices have been banned", code="too-few-replies")
+        if (now := time.monotonic()) >= next_event:
+            # The event lists all absent devices, so a large run cannot afford one per join.
+            next_event = now + roster.devices.count // 1000 / 10
+            connections.observe({"event": "waiting", "devices": connections.absent_devices})
+        await connections.wait_for_change()

@@ -3,7 +3,9 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from comlad.aggregation import Aggregation
 from comlad.datasets import Scales
+from comlad.engine import Roster
 from comlad.errors import MessageError
 from comlad.runs import RoundRecord, SiteReport
 from comlad.wire import ReadyClaims
@@ -20,6 +22,8 @@ class Claims:
         self._rounds: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
         self._mismatched: dict[int, str] = {}  # builds that round differently
+        self._warnings: list[str] = []  # about the weights
+        self._checked = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
         """Replace the counts and scales that these devices reported earlier."""
@@ -29,6 +33,13 @@ class Claims:
             latest.update(zip(devices, claimed, strict=False))
         stated = zip(devices, counts.scales, strict=False)
         self.scales |= {device: scales for device, scales in stated if scales}
+
+    def new_weight_warnings(self, roster: Roster, aggregation: Aggregation) -> list[str]:
+        """Warn about sample counts that give too much weight, if a new device has joined."""
+        known, former = len(self.samples.keys() | roster.samples.keys()), self._warnings
+        if known > self._checked and (weighting := roster.weighting(self.samples)):
+            self._checked, self._warnings = known, weighting.warnings(aggregation)
+        return [warning for warning in self._warnings if warning not in former]
 
     def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
         """Record the devices' build and whether it rounds differently; return True if new."""

@@ -25,10 +25,6 @@ class Dispatcher:
         streams: The streams that have joined, by device id; the caller keeps it up to date.
         byte_count: Returns the count to which a message is charged when it is sent.
         on_send: Called with a stream's devices before they are sent a round from its start.
-
-    Attributes:
-        opened: The open round; None between rounds.
-        awaited: The devices whose replies the open round waits for.
     """
 
     def __init__(
@@ -42,8 +38,8 @@ class Dispatcher:
         devices = roster.devices
         self._roster, self._devices, self._streams, self._clock = roster, devices, streams, clock
         self._byte_count, self._on_send = byte_count, on_send
-        self.opened: OpenRound | None = None
-        self.awaited: set[int] = set()
+        self.opened: OpenRound | None = None  # None between rounds
+        self.awaited: set[int] = set()  # the devices whose replies the open round waits for
         self._opened_at, self._uploads = 0.0, Uploads()
         self._exchanges: dict[int, Exchange] = {}
         self._stragglers = StragglerPolicy(devices, devices.deadline_s or SILENCE_S)
@@ -56,7 +52,7 @@ class Dispatcher:
         opened.inbox.uploads.take_over(self._uploads, opened.cohort.late.keys())
         self._opened_at, self._uploads = now, opened.inbox.uploads
         for exchange in self._exchanges.values() if opened.plan.max_staleness else ():
-            if not self._is_recent(exchange, opened):
+            if not exchange.is_recent(opened):
                 exchange.broadcast = None  # frees the model of a process that never returns
         for stream in streams:
             if not self.owed_by(stream):
@@ -70,13 +66,18 @@ class Dispatcher:
         """The seconds since the open round was sent."""
         return self._clock() - self._opened_at
 
+    def reply_seconds(self, stream: Stream) -> float:
+        """The seconds since the round to which a stream is replying was sent."""
+        if (owed := self.owed_by(stream)) and not owed.is_open(self.opened):
+            return self._clock() - owed.sent_at
+        return self.elapsed
+
     def available(self, connected: set[int]) -> set[int]:
         """The devices that a round may draw; an asynchronous round skips busy processes."""
         if not (self._devices.max_staleness and self._devices.per_round):
             return connected
-        return connected.difference(
-            *(e.devices for e in self._exchanges_of(connected) if e.is_owed)
-        )
+        busy = (each.devices for each in self._exchanges_of(connected) if each.is_owed)
+        return connected.difference(*busy)
 
     def owed_by(self, stream: Stream) -> Exchange | None:
         """The exchange whose reply the stream's process still owes."""
@@ -87,8 +88,7 @@ class Dispatcher:
         """Offer a new stream to continue its process's exchange, and abandon all others."""
         opened, offer = self.opened, None
         for exchange in self._exchanges_of(stream.devices):
-            can_resume = exchange.can_resume(stream.devices, stream.process_key)
-            if opened and can_resume and self._can_count(exchange, opened):
+            if opened and exchange.can_resume(stream.devices, stream.process_key, opened):
                 offer = Resume(exchange.plan_id, opened.inbox.received(stream.devices))
             else:
                 self._abandon(exchange)
@@ -111,7 +111,7 @@ class Dispatcher:
         self._overdue.difference_update(stream.devices)
         if (opened := self.opened) is None:
             return
-        is_open = self._is_open(exchange, opened)
+        is_open = exchange.is_open(opened)
         if not (is_open or opened.cohort.any_replied(stream.devices)):  # it was empty or too late
             self._roster.free(stream.devices)
         self._roster.replied(opened.cohort, stream.devices, exchange.replied_at)
@@ -194,7 +194,7 @@ class Dispatcher:
         if not self.owed_by(stream):
             # Joining again must not give a process more time for the same round.
             exchanges = self._exchanges_of(stream.devices)
-            earlier = (each.progress for each in exchanges if self._is_open(each, opened))
+            earlier = (each.progress for each in exchanges if each.is_open(opened))
             self._send(stream, opened, now, next(earlier, None))
         return True
 
@@ -220,7 +220,7 @@ class Dispatcher:
             return False
         if resume.has_round:
             stream.rejections.round_sent()
-        elif (opened := self.opened) and self._is_recent(exchange, opened):
+        elif (opened := self.opened) and exchange.is_recent(opened):
             if resume.offset >= exchange.down_bytes:
                 return False
             broadcast = exchange.broadcast or opened.broadcast
@@ -244,18 +244,6 @@ class Dispatcher:
             exchange = self._exchanges.get(device)
             if exchange is None or not exchange.is_owed or exchange.awaited_until <= now:
                 self.awaited.remove(device)
-
-    def _can_count(self, exchange: Exchange, opened: OpenRound) -> bool:
-        return self._is_recent(exchange, opened) and not opened.cohort.any_replied(exchange.devices)
-
-    @staticmethod
-    def _is_recent(exchange: Exchange, opened: OpenRound) -> bool:
-        """Return True if the open round accepts replies to the round of an exchange."""
-        return exchange.round == opened.replies.plan_of(*exchange.devices).round
-
-    @staticmethod
-    def _is_open(exchange: Exchange, opened: OpenRound) -> bool:
-        return exchange.round == opened.plan.round
 
     def _exchanges_of(self, devices: Iterable[int]) -> set[Exchange]:
         return {self._exchanges[device] for device in devices if device in self._exchanges}

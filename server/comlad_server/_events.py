@@ -8,10 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import Any
-
-from comlad.engine import Replies
 
 logger = logging.getLogger(__name__)
 
@@ -19,18 +16,17 @@ Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
 _MAX_IDS = 10
-DOWNLOADING = "waiting for {devices} to download the dataset: {mb:.2f} of {of_mb:.2f} MB sent"
 # The events that are printed on stdout as text.
-_TEXTS = {
+TEXTS = {
     "listening": "listening on {address}",
     "page": "dashboard on {url}",
     "waiting": "still waiting for {devices}",
-    "downloading": DOWNLOADING,
+    "downloading": "waiting for {devices} to download the dataset: {mb:.2f} of {of_mb:.2f} MB sent",
     "delivering": "sending the final model to {devices}",
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints in addition to rounds.
-_PRINTED = {*_TEXTS, "metrics", "started", "resumed", "caught", "rollback", "stopped"}
+_PRINTED = {*TEXTS, "metrics", "started", "resumed", "caught", "rollback", "stopped"}
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
 
@@ -50,33 +46,17 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
     return observe
 
 
-class FaultEvents:
-    """Emits one event for each rejected or stray reply."""
-
-    def __init__(self, observe: Observer) -> None:
-        self._observe = observe
-        self._round, self._observed = -1, dict[str, int]()  # the events of that round, by kind
-
-    def observe_new(self, replies: Replies) -> None:
-        """Emit the open round's faults since the last call."""
-        if (number := replies.plan.round) != self._round:
-            self._round, self._observed = number, {}
-        rejected = replies.cohort.rejected.items()
-        for kind, faults in (("rejected", rejected), ("stray", replies.stray)):
-            # Read from the end, so that earlier faults are not visited again for every reply.
-            newest = [*islice(reversed(faults), len(faults) - self._observed.get(kind, 0))]
-            for device, reason in reversed(newest):
-                if kind == "rejected" and device in replies.cohort.excluded:
-                    continue
-                self._observe({"event": kind, "round": number, "device": device, "reason": reason})
-            self._observed[kind] = len(faults)
-
-
 def event_printer(as_json: bool) -> Observer:
     """An observer that prints the progress of the run on stdout, as text or as JSON lines."""
-    print_event = _print_json if as_json else _print_text
     next_round_s = 0.0
     evaluated: Any = None  # the latest evaluated record, which may not have been printed
+
+    def print_event(event: Event) -> None:
+        if as_json:
+            with suppress(BrokenPipeError):  # the run continues without its reader
+                print(json.dumps(event), flush=True)
+        elif event["event"] in TEXTS:
+            print(format_event(TEXTS[event["event"]], event), flush=True)
 
     def observe(event: Event) -> None:
         nonlocal next_round_s, evaluated
@@ -106,13 +86,3 @@ def format_devices(devices: Sequence[int]) -> str:
 
 def format_event(template: str, event: Event) -> str:
     return template.format_map(event | {"devices": format_devices(event.get("devices", ()))})
-
-
-def _print_json(event: Event) -> None:
-    with suppress(BrokenPipeError):  # the run continues without its reader
-        print(json.dumps(event), flush=True)
-
-
-def _print_text(event: Event) -> None:
-    if event["event"] in _TEXTS:
-        print(format_event(_TEXTS[event["event"]], event), flush=True)

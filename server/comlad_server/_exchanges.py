@@ -20,6 +20,7 @@ from secrets import compare_digest
 from comlad.engine import COMPUTATION_FACTOR, SILENCE_S
 from comlad.errors import MessageError, Status
 from comlad.method import Method
+from comlad.session import OpenRound
 from comlad.wire import Broadcast, reply_bound
 from comlad_server._limits import ProgressTimer
 
@@ -30,14 +31,10 @@ _RECONNECT_S = 1.0
 
 
 class Progress:
-    """The time that the default deadline gives one process in one round.
-
-    Attributes:
-        active_at: The last time at which a transfer reached the minimum rate.
-    """
+    """The time that the default deadline gives one process in one round."""
 
     def __init__(self, now: float, min_rate: float) -> None:
-        self.active_at = -math.inf
+        self.active_at = -math.inf  # the last time at which a transfer reached the minimum rate
         self._timer, self._min_rate = ProgressTimer(now, SILENCE_S, min_rate), min_rate
         self._credited_bytes, self._computing_s = 0, 0.0
         self._measured: tuple[int, float] | None = None  # the last byte count, and its time
@@ -70,31 +67,21 @@ class Progress:
 
 @dataclass(eq=False, slots=True)
 class Exchange:
-    """One round of one device process.
-
-    Attributes:
-        process_key: The secret with which the process may continue on a new stream.
-        base: The id of the model that the process had when the Round was sent.
-        down_bytes: The size of the Round.
-        up_bytes: The size of the reply's messages so far.
-        is_owed: False once the process has replied, or can no longer continue the exchange.
-        awaited_until: The time by which a disconnected process must be back.
-        broadcast: Kept while an interrupted download of an asynchronous round may continue.
-    """
+    """One round of one device process."""
 
     devices: tuple[int, ...]
-    process_key: bytes
+    process_key: bytes  # the secret with which the process may continue on a new stream
     round: int
     plan_id: int
-    base: int | None
-    down_bytes: int
+    base: int | None  # the id of the model that the process had when the Round was sent
+    down_bytes: int  # the size of the Round
     sent_at: float
     progress: Progress
-    up_bytes: int = 0
-    is_owed: bool = True
+    up_bytes: int = 0  # the size of the reply's messages so far
+    is_owed: bool = True  # False once the process has replied, or can no longer continue
     replied_at: float = math.inf
-    awaited_until: float = math.inf
-    broadcast: Broadcast | None = None
+    awaited_until: float = math.inf  # the time by which a disconnected process must be back
+    broadcast: Broadcast | None = None  # lets an interrupted asynchronous download continue
     _working_messages: int = 0
 
     @property
@@ -102,11 +89,18 @@ class Exchange:
         """The time from sending the Round to the reply; infinite without a reply."""
         return self.replied_at - self.sent_at
 
-    def can_resume(self, devices: tuple[int, ...], process_key: bytes) -> bool:
-        """Return True if a stream that joins may continue this exchange."""
-        return (
-            self.is_owed and devices == self.devices and is_same_key(process_key, self.process_key)
-        )
+    def is_open(self, opened: OpenRound | None) -> bool:
+        return opened is not None and self.round == opened.plan.round
+
+    def is_recent(self, opened: OpenRound) -> bool:
+        """Return True if the open round accepts replies to the round of this exchange."""
+        return self.round == opened.replies.plan_of(*self.devices).round
+
+    def can_resume(self, devices: tuple[int, ...], process_key: bytes, opened: OpenRound) -> bool:
+        """Return True if a stream that joins may continue this exchange, and its reply counts."""
+        is_own = devices == self.devices and is_same_key(process_key, self.process_key)
+        is_due = self.is_owed and not opened.cohort.any_replied(self.devices)
+        return is_own and is_due and self.is_recent(opened)
 
     def working(self, now: float) -> None:
         """Credit a Working message; raises MessageError for more than one per second."""

@@ -1,12 +1,10 @@
-"""Server hooks: features that need I/O at fixed points of a networked run, such as audits."""
+"""Server hooks: optional features that need I/O in a networked run, such as audits."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from comlad.runs import Totals
 from comlad.session import ClosedRound
 from comlad.wire import ReadyClaims
-from comlad_server._exchanges import Exchange
 from comlad_server._peers import Call
 from comlad_server._stream import Stream
 
@@ -17,10 +15,8 @@ class ServerHook:
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Called when a stream joins, before it receives its Welcome."""
 
-    def admit(
-        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
-    ) -> None:
-        """Raise MessageError to refuse a process that has sent Ready."""
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
+        """Raise MessageError to refuse a Ready; `is_match` if its fingerprint is the server's."""
 
     def opening(self) -> None:
         """Called before a round is planned."""
@@ -36,12 +32,6 @@ class ServerHook:
         """
         return False
 
-    def replied_late(self, exchange: Exchange) -> None:
-        """Called when a process has finished its reply to a round that has closed."""
-
-    def overdue(self, exchange: Exchange) -> None:
-        """Called when a deadline passes while an awaited process still owes its reply."""
-
     async def closing(self) -> None:
         """Called when a round has its replies, for long work that must precede its result."""
 
@@ -53,10 +43,6 @@ class ServerHook:
 
     def stop(self) -> None:
         """Stop waiting for devices, because the run is ending."""
-
-    def warnings(self, totals: Totals) -> list[str]:
-        """The warnings that the hook adds to summary.json."""
-        return []
 
     def summary(self) -> dict[str, Any]:
         """The keys that the hook adds to summary.json, or replaces."""

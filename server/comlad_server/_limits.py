@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from comlad.config import PeerIdentity
@@ -27,19 +27,18 @@ class JoinRateLimit:
     """Allows each device `max_joins` joins per period; a period starts with a join."""
 
     def __init__(self, max_joins: int, period_s: float) -> None:
-        self.max_joins, self.period_s = max_joins, period_s
+        self._max_joins, self._period_s = max_joins, period_s
         self._periods: dict[int, tuple[float, int]] = {}  # by device: start time, number of joins
 
     def is_exceeded(self, devices: Iterable[int], now: float) -> bool:
         """Count a join of these devices; return True if any of them has joined too often."""
-        return max([self._count(device, now) for device in devices], default=0) > self.max_joins
-
-    def _count(self, device: int, now: float) -> int:
-        begin, joins = self._periods.get(device, (now, 0))
-        if now - begin >= self.period_s:
-            begin, joins = now, 0
-        self._periods[device] = begin, joins + 1
-        return joins + 1
+        most = 0
+        for device in devices:
+            begin, joins = self._periods.get(device, (now, 0))
+            if now - begin >= self._period_s:
+                begin, joins = now, 0
+            self._periods[device], most = (begin, joins + 1), max(most, joins + 1)
+        return most > self._max_joins
 
 
 class _Suspension(NamedTuple):
@@ -180,14 +179,9 @@ class CallLimit:
         try:
             yield
         finally:
-            count_down(self._open, identity)
-
-
-def count_down(counts: Counter[Any], key: Hashable) -> None:
-    """Decrement a count, and drop it at zero. Counter's `-=` would visit all keys."""
-    counts[key] -= 1
-    if not counts[key]:
-        del counts[key]
+            self._open[identity] -= 1
+            if not self._open[identity]:
+                del self._open[identity]
 
 
 class PerPeerLock:

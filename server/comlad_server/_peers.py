@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,7 +60,7 @@ class Peers:
         self._revoked = RevocationList()
         self._caught: dict[int, str] = {}  # reasons by serial number
         self._calls: set[Call] = set()
-        self._joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
+        self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
         # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
         self._should_report = False  # set when the expiry dates may have changed
@@ -106,9 +106,6 @@ class Peers:
         finally:
             self._calls.discard(call)
             self._should_report = True
-
-    def note_join(self, devices: Iterable[int], call: Call) -> None:
-        self._joined |= dict.fromkeys(devices, call)
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
         """Refuse an excluded device's certificate in this run and in later ones."""
@@ -169,7 +166,7 @@ class Peers:
         if self._revoked.dates == before.dates:
             return
         logger.info("the revocation list now has %d entries", len(self._revoked.dates))
-        for device, call in self._joined.items():
+        for device, call in self.joined.items():
             if (date := self._revoked.dates.get(call.serial_number)) is not None:
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for call in list(self._calls):

@@ -35,12 +35,6 @@ def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
     return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
 
 
-def privacy_hooks(experiment: Experiment, results: Results) -> list[ServerHook]:
-    if experiment.privacy is None:
-        return []
-    return [PrivacyBookkeeping(experiment.privacy, experiment.rounds, results)]
-
-
 class PrivacyBookkeeping(ServerHook):
     """Admits only devices that add noise. `sent` counts the rounds of a protected run."""
 
@@ -49,9 +43,7 @@ class PrivacyBookkeeping(ServerHook):
         recorded = results.rounds + results.repeated_rounds
         self.sent = SentRounds(results.directory, recorded) if privacy.is_protected else None
 
-    def admit(
-        self, devices: Sequence[int], claims: ReadyClaims, *, has_same_arithmetic: bool
-    ) -> None:
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         if not claims.adds_noise:
             reason = "this run requires differential privacy, but the device does not add noise"
             status = Status.FAILED_PRECONDITION

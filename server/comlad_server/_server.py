@@ -2,32 +2,28 @@
 
 import asyncio
 import logging
-import math
 import signal
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import grpc.aio
 import numpy as np
 
-from comlad.config import check_address, require
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
-from comlad.prediction import describe_model
 from comlad.problems import NO_BUFFERS
-from comlad.process.congestion import AUTO, CongestionControl
-from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S, check_keepalive
+from comlad.process.congestion import CongestionControl
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.runs import RunReader, Totals, check_steps
 from comlad.session import Session
 from comlad.wire import encode_finished
 from comlad_server._connections import Connections
+from comlad_server._ending import LateDevices
 from comlad_server._events import Observer, event_printer
-from comlad_server._late_devices import LateDevices
 from comlad_server._link import LinkCounter
+from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._tls import choose_transport, server_credentials
@@ -48,48 +44,6 @@ logger = logging.getLogger(__name__)
 
 # Time that open calls get to finish when the server stops.
 _GRACE_S = 5.0
-
-
-@dataclass(frozen=True, slots=True)
-class ServerOptions:
-    """The command-line options of comlad-server; see its --help.
-
-    Args:
-        stay_s: Time to wait for devices that missed the end of the run; None with --hold.
-        json_log: Suppresses text on stdout, because containers merge it with the JSON log.
-    """
-
-    listen: str
-    out: Path
-    as_json: bool = False
-    count_link: bool = False
-    checkpoint_every: int = 0
-    resume: bool = False
-    resume_from: Path | None = None
-    keys: Path | None = None
-    insecure: bool = False
-    metrics: str | None = None
-    page: str | None = None
-    page_public: bool = False
-    table_s: float | None = None
-    keepalive_s: float = KEEPALIVE_S
-    max_outage_s: float = MAX_OUTAGE_S
-    stay_s: float | None = 0.0
-    json_log: bool = False
-    overwrite: bool = False
-    congestion: str = AUTO
-
-    def __post_init__(self) -> None:
-        check_address("--listen", self.listen)
-        check_keepalive(self.keepalive_s, self.max_outage_s)
-        every, table_s = self.checkpoint_every, self.table_s
-        require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
-        if self.stay_s is not None:
-            require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")
-        if self.page_public and self.page is None:
-            raise ConfigError("--page-public requires --page", key="--page", code="missing")
-        if table_s is not None:
-            require(0 < table_s < math.inf, "--table", table_s, "must be positive")
 
 
 async def run_program(prepared: Prepared, options: ServerOptions) -> None:
@@ -139,71 +93,54 @@ async def serve(
     server = grpc.aio.server(options=limits)
     address = _listen(server, options.listen, credentials)
     operations = Operations(prepared.experiment, observer, peers, resumed)
+    observe = operations.observe
     try:
-        async with (
-            operations.serving(server, options.metrics, options.table_s),
-            peers.monitoring(operations.observe),
-            AsyncExitStack() as afterwards,
-        ):
+        async with operations.serving(server, options), AsyncExitStack() as afterwards:
             if finished is not None:
-                # No rounds run; the service only sends the final model and Finished.
-                count = prepared.experiment.devices.count
-                connections = Connections(
-                    Session(prepared).roster, ServerTotals(count), operations.observe
-                )
-                (late := connections.late).expect(range(count), encode_finished(finished["rounds"]))
-                _publish_saved_model(connections, prepared, out, finished["rounds"])
-                TrainingService(prepared, connections, peers, operations.observe).add_to(server)
+                connections = _finished_run(prepared, out, finished["rounds"], observe)
+                TrainingService(prepared, connections, peers).add_to(server)
                 accept_stop(connections.stop)
                 with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                     operations.restore(RunReader(out).read(), finished.get("unfinished"))
                 await operations.start(server, address)
                 for kind in ("already_finished", "finished"):
-                    operations.observe({"event": kind, "directory": str(out)})
-                await _stay(late, options.stay_s, operations)
+                    observe({"event": kind, "directory": str(out)})
+                await _stay(connections.late, options.stay_s, operations)
                 return finished
             with Results(
                 out, prepared.experiment, resumed, options.resume, overwrite=options.overwrite
             ) as results:
                 checkpoints = Checkpoints(out, prepared, options.checkpoint_every)
                 run = TrainingRun(
-                    prepared,
-                    results,
-                    operations.observe,
-                    links,
-                    transport=transport,
-                    checkpoints=checkpoints,
-                    resumed=resumed,
-                    max_connections=max_connections,
-                    peers=peers,
+                    prepared, results, checkpoints, observe, peers, transport=transport
                 )
-                service = TrainingService(prepared, run.connections, peers, operations.observe)
-                run.connections.traffic.congestion = congestion
-                service.add_to(server)
-                run.on_scaled += [checkpoints.set_scales, service.announce_scales]
+                traffic, late = run.connections.traffic, run.connections.late
+                traffic.congestion, traffic.links = congestion, links
+                run.service.add_to(server)
                 accept_stop(run.stop)
-                late = run.connections.late
                 afterwards.callback(late.close)
                 afterwards.push_async_callback(_stay, late, options.stay_s, operations)
                 await operations.start(server, address)
                 async with operations.serving_dashboard(dashboard, out):
-                    summary = await run.run()
-                    operations.observe({"event": "finished", "directory": str(out)})
+                    summary = await run.run(max_connections)
+                    observe({"event": "finished", "directory": str(out)})
     finally:
         await server.stop(_GRACE_S)
     return summary
 
 
-def _publish_saved_model(
-    connections: Connections, prepared: Prepared, out: Path, rounds: int
-) -> None:
-    """Offer the final model of a run that had finished before this server started."""
+def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer) -> Connections:
+    """Connections that only send the final model and Finished, for a run that is already over."""
+    count = prepared.experiment.devices.count
+    connections = Connections(Session(prepared).roster, ServerTotals(count), observe)
+    connections.late.expect(range(count), encode_finished(rounds))
     connections.run_is_over = True
     connections.traffic.close((), Totals(0))  # the summary is final
     with suppress(OSError, ValueError):  # devices are then only told that the run is over
         model, path = np.load(out / "model.npy", mmap_mode="r"), out / "buffers.npy"
         buffers = np.load(path) if path.exists() else NO_BUFFERS
-        connections.final.publish(rounds, model, buffers, describe_model(prepared, model))
+        connections.final.publish(prepared, rounds, model, buffers)
+    return connections
 
 
 async def _stay(late: LateDevices, seconds: float | None, operations: Operations) -> None:

@@ -32,12 +32,11 @@ from comlad.wire import (
 )
 from comlad_server._connections import Connections
 from comlad_server._downloads import Downloads
-from comlad_server._events import Observer
 from comlad_server._fingerprints import Fingerprints
 from comlad_server._limits import CallLimit, PerPeerLock
 from comlad_server._peers import Call, Peers, abort
 from comlad_server._stream import Stream
-from comlad_server._tls import device_identity
+from comlad_server._tls import peer_identity
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
@@ -50,17 +49,12 @@ _END: object = grpc.aio.EOF
 class TrainingService:
     """Implements TrainingService from proto/comlad/v1/training.proto."""
 
-    def __init__(
-        self, prepared: Prepared, connections: Connections, peers: Peers, observe: Observer
-    ) -> None:
+    def __init__(self, prepared: Prepared, connections: Connections, peers: Peers) -> None:
         self._prepared, self._connections, self._peers = prepared, connections, peers
         peers.on_revoked = connections.roster.revoke
         problem = prepared.experiment.problem
-        self._parse_ready = partial(
-            parse_ready,
-            needs_samples=states_samples_at_join(problem),
-            columns=len(open_columns(problem)),
-        )
+        needs_samples, columns = states_samples_at_join(problem), len(open_columns(problem))
+        self._parse_ready = partial(parse_ready, needs_samples=needs_samples, columns=columns)
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
         # Cached: if every join hashed the data, one process could slow down the server.
         self._describe = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
@@ -69,7 +63,9 @@ class TrainingService:
         self._fingerprints = Fingerprints(prepared)
         # A join allocates memory for an untrusted peer, so each peer gets one at a time.
         self._join_lock = PerPeerLock()
-        self._downloads = Downloads(prepared.experiment.devices.min_bytes_per_s, observe)
+        self._downloads = Downloads(
+            prepared.experiment.devices.min_bytes_per_s, connections.observe
+        )
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Train requests stay encoded until their size is checked."""
@@ -91,7 +87,9 @@ class TrainingService:
     def announce_scales(self, prepared: Prepared) -> None:
         """Send the feature scales to the connected devices; later ones get them in Welcome."""
         self._prepared, self._welcome = prepared, shared_welcome(prepared)
-        self._connections.send_to_all(encode_scaled_problem(prepared.experiment.problem))
+        message = encode_scaled_problem(prepared.experiment.problem)
+        for stream in self._connections.streams:
+            stream.send(message)
 
     async def train(self, _: AsyncIterator[bytes], context: _Context) -> None:
         """Serve the stream of one device process from Join to its end."""
@@ -157,7 +155,7 @@ class TrainingService:
     @contextmanager
     def _admitted(self, context: _Context) -> Iterator[Call]:
         """Admit a call of a device while the block runs."""
-        identity = device_identity(context)
+        identity = peer_identity(context, "device")
         with self._peers.admitted(context, identity) as call, self._calls.count(identity):
             yield call
 
@@ -174,10 +172,16 @@ class TrainingService:
             await self._serve_stream(stream, context, call)
 
     async def _serve_stream(self, stream: Stream, context: _Context, call: Call) -> None:
-        self._accept(stream, call.identity)
-        self._peers.note_join(stream.devices, call)
+        if call.identity is not None:  # a suspended certificate must not rejoin with other ids
+            stream.backoff_keys = (*stream.devices, call.identity)
+        # The certificate's owner may have lost a connection that still looks open here.
+        resume = self._connections.join(stream, replace=call.identity is not None)
+        devices, token, shared = stream.devices, stream.token, self._welcome
+        digest, _ = self._describe(self._prepared.subsets_for(devices))
+        stream.send(encode_welcome(self._prepared, devices, digest, token, resume, shared=shared))
+        self._peers.joined |= dict.fromkeys(devices, call)
         for hook in self._connections.hooks:
-            hook.joined(stream.devices, call)
+            hook.joined(devices, call)
         call.end = partial(self._connections.revoke, stream)
         reader = asyncio.create_task(self._read(stream, context))
         stream.on_end = reader.cancel
@@ -209,17 +213,6 @@ class TrainingService:
         request = parse_request(data, MAX_JOIN_BYTES)
         devices = parse_join(request, self._prepared.experiment.devices.count, identity)
         return devices, request.join
-
-    def _accept(self, stream: Stream, identity: PeerIdentity | None) -> None:
-        """Register a stream and send Welcome."""
-        devices = stream.devices
-        if identity is not None:  # a suspended certificate must not rejoin with other ids
-            stream.backoff_keys = (*devices, identity)
-        # The certificate's owner may have lost a connection that still looks open here.
-        resume = self._connections.join(stream, replace=identity is not None)
-        digest, _ = self._describe(self._prepared.subsets_for(devices))
-        token, shared = stream.token, self._welcome
-        stream.send(encode_welcome(self._prepared, devices, digest, token, resume, shared=shared))
 
     def _describe_dataset(
         self, subsets: Sequence[int]
@@ -254,11 +247,13 @@ class TrainingService:
 
     async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
         """Accept a stream's Ready, unless a hook refuses it."""
-        if event := await self._fingerprints.compare(stream.devices, claims.arithmetic):
-            self._connections.note_arithmetic(event)
-        is_same = event is not None and event["event"] == "arithmetic_match"
-        for hook in self._connections.hooks:
-            hook.admit(stream.devices, claims, has_same_arithmetic=is_same)
-        self._connections.claims.set_counts(stream.devices, claims)
+        connections, devices = self._connections, stream.devices
+        event = await self._fingerprints.compare(devices, claims.arithmetic)
+        is_match = event is not None and event["event"] == "arithmetic_match"
+        if event and connections.claims.set_build(devices, event["build"], not is_match):
+            connections.observe(event)
+        for hook in connections.hooks:
+            hook.admit(devices, claims, is_match)
+        connections.claims.set_counts(devices, claims)
         stream.set_model(claims.model_id)
-        self._connections.set_ready(stream, claims.resume)
+        connections.set_ready(stream, claims.resume)

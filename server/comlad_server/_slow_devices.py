@@ -10,13 +10,12 @@ from comlad.runs import Totals, readable_bytes, staleness_advice
 from comlad.session import ClosedRound
 from comlad_server._events import format_devices
 from comlad_server._exchanges import Exchange
-from comlad_server._hooks import ServerHook
 
 # The suggested deadline, as a multiple of the measured time.
 _MARGIN = 1.5
 
 
-class SlowDevices(ServerHook):
+class SlowDevices:
     """Measures the time that devices need for the rounds whose deadline they miss."""
 
     def __init__(self, devices: Devices, warn: Callable[[Iterable[str]], None]) -> None:
@@ -29,6 +28,7 @@ class SlowDevices(ServerHook):
         self._late_replies: Counter[int] = Counter()  # by the first device of a process
 
     def overdue(self, exchange: Exchange) -> None:
+        """Record that a deadline has passed while an awaited process still owes its reply."""
         self._overdue.update(dict.fromkeys(exchange.devices, exchange))
         self._missed_at.update(dict.fromkeys(exchange.devices, time.monotonic()))
 
@@ -105,9 +105,8 @@ def _share(devices: list[int], totals: Totals) -> str:
         accepted = max(totals.counted[device] for device in devices)
         missing = totals.rounds - totals.skipped - accepted
     bound = "at most " if accepted and len(devices) > 1 else ""
-    return (
-        f"{format_devices(devices)} contributed to {bound}{accepted} of {accepted + missing} rounds"
-    )
+    rounds = accepted + missing
+    return f"{format_devices(devices)} contributed to {bound}{accepted} of {rounds} rounds"
 
 
 def _round_up(seconds: float) -> float:

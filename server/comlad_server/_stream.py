@@ -84,7 +84,6 @@ class Stream:
         self._wake_writer()
 
     def drop_round(self) -> None:
-        """Do not send the rest of the current round."""
         self._round = None
 
     def transferred(self) -> int:
@@ -129,7 +128,6 @@ class Stream:
             self._writer = asyncio.create_task(self._write_all())
 
     async def _write_all(self) -> None:
-        """Write messages until none is left."""
         try:
             while (message := self._next_message()) is not None:
                 await self._write(message)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import grpc.aio
+from grpc.aio import ServicerContext
 
 from comlad.config import SERVER, Keys, PeerIdentity, is_loopback, parse_identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
@@ -75,8 +75,11 @@ class CertificateReloader:
         return configuration
 
 
-def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
-    """The identity in the peer's certificate; None for a call without TLS."""
+def peer_identity(context: ServicerContext[Any, Any], role: str) -> PeerIdentity | None:
+    """The identity in the peer's certificate; None for a call without TLS.
+
+    `role` is "device" or "watcher". Devices cannot watch: they must not see each other's addresses.
+    """
     properties = context.auth_context()
     # Fail closed: any other transport type requires a certificate.
     if properties.get("transport_security_type") == [b"insecure"]:
@@ -90,21 +93,7 @@ def peer_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity |
             "exactly one name such as urn:comlad:devices:0; create it with comlad keys",
             Status.UNAUTHENTICATED,
         ) from None
-    return identity
-
-
-def device_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
-    """Like `peer_identity`, but accept only devices."""
-    return _with_role(peer_identity(context), "device")
-
-
-def watcher_identity(context: grpc.aio.ServicerContext[Any, Any]) -> PeerIdentity | None:
-    """Like `peer_identity`, but refuse devices, which must not see each other's addresses."""
-    return _with_role(peer_identity(context), "watcher")
-
-
-def _with_role(identity: PeerIdentity | None, role: str) -> PeerIdentity | None:
-    if identity is not None and (identity.role == "devices") != (role == "device"):
+    if (identity.role == "devices") != (role == "device"):
         reason = f"this call requires a {role} certificate, but the certificate is for {identity}"
         raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
     return identity

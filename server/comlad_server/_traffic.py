@@ -18,10 +18,9 @@ from comlad.process.congestion import CongestionControl
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
 from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.runs import ByteCount, Direction, MessagePart, Totals
-from comlad.session import ClosedRound, OpenRound
+from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
-from comlad_server._hooks import ServerHook
 from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
 
@@ -62,18 +61,15 @@ class _Meter:
         return info.received - received, info.sent - sent
 
 
-class TrafficCounter(ServerHook):
-    """Charges the traffic of all connections to the open round, or to `setup`.
+class TrafficCounter:
+    """Charges the traffic of all connections to the open round, or to `setup`."""
 
-    Args:
-        links: Counts the traffic of the network interfaces; None if it is not counted.
-    """
-
-    def __init__(self, setup: ByteCount, observe: Observer, links: LinkCounter | None) -> None:
+    def __init__(self, setup: ByteCount, observe: Observer) -> None:
+        self.links: LinkCounter | None = None  # set if the network interfaces are counted
         self.congestion = CongestionControl()
         self.recorded_rounds: Callable[[], float] = lambda: float("inf")
         self._setup = self._current = setup
-        self._observe, self._links = observe, links
+        self._observe = observe
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
         self._ended: set[str] = set()  # the peers whose connections have outlived their streams
@@ -92,7 +88,7 @@ class TrafficCounter(ServerHook):
         self._unrecorded = {t: count for t, count in self._unrecorded.items() if t >= recorded}
         self._unrecorded[opened.plan.round] = self._current = opened.byte_count
 
-    def closed(self, closed: ClosedRound) -> None:
+    def closed(self) -> None:
         self._current = self._setup
 
     @contextmanager
@@ -119,15 +115,6 @@ class TrafficCounter(ServerHook):
                 self._ended.add(peer)
                 self._count_ended(peer)
 
-    def add(self, stream: Stream) -> None:
-        """Count the network interface of a stream that was allowed to join."""
-        if self._links is not None:
-            self._links.add(stream)
-
-    def left(self, stream: Stream, ready: Collection[Stream]) -> None:
-        """Count a stream that has joined and now leaves; `ready` may still contain it."""
-        self.count([stream], ready, self._current if stream in ready else self._setup)
-
     def ready(self, stream: Stream, ready: Collection[Stream]) -> None:
         """Charge the traffic of a stream that has become ready to the setup."""
         self.count([stream], ready, self._setup)
@@ -143,8 +130,8 @@ class TrafficCounter(ServerHook):
                 self._take(meter, byte_count)
             elif stream in ready and not self._is_closed:
                 byte_count.add_tcp(stream.devices, None)
-        if self._links is not None:
-            for devices, traffic in self._links.count(streams, set(ready).difference(streams)):
+        if self.links is not None:
+            for devices, traffic in self.links.count(streams, set(ready).difference(streams)):
                 byte_count.add_link(devices, traffic)
 
     def charge(
@@ -194,9 +181,6 @@ class TrafficCounter(ServerHook):
             unfinished.add_bytes(table := count.to_json())
             self._observe({"event": "unfinished", "traffic": table})
         self._meters, self._ended, self._is_closed = {}, set(), True
-
-    def warnings(self, totals: Totals) -> list[str]:
-        return self.congestion.warnings
 
     def _meter_of(self, stream: Stream) -> _Meter | None:
         meter = self._meters.get(stream.peer)

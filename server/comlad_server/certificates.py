@@ -28,8 +28,6 @@ SERIAL_RANDOM_BITS = 80
 
 @dataclass(frozen=True, slots=True)
 class RevocationList:
-    """The certificates that a CA has revoked."""
-
     number: int = 0  # increases with every new list
     dates: Mapping[int, datetime] = field(default_factory=dict)  # by serial number
 

@@ -117,7 +117,7 @@ class Checkpoints:
         self._run = {
             "experiment": fixed_settings(prepared.experiment),
             "files": _file_digests(prepared.experiment),
-            "data_crc32": _checksum(prepared.data),
+            "data_crc32": _crc32(prepared.data),
         }
         self._every = every
         self._saved = self._tried = 0  # the round of the last checkpoint, and of the last attempt
@@ -127,7 +127,6 @@ class Checkpoints:
         self._run["experiment"] = fixed_settings(prepared.experiment)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
-        """Return True if a checkpoint is due after this number of rounds."""
         is_due = rounds > self._saved if at_the_end else rounds - self._tried >= self._every
         return is_due and self._every > 0
 
@@ -175,7 +174,7 @@ def find_checkpoint(
     except ConfigError as error:
         message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
         raise ConfigError(message, key=error.key, code=error.code) from error
-    if data_crc32 != _checksum(prepared.data):
+    if data_crc32 != _crc32(prepared.data):
         message = f"checkpoint {path} was written with different training data"
         raise ConfigError(message, code="mismatch")
     return checkpoint
@@ -216,8 +215,7 @@ def _file_digests(experiment: Experiment) -> dict[str, str]:
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
 
 
-def _checksum(data: Data) -> int:
-    """CRC-32 of the training data."""
+def _crc32(data: Data) -> int:
     checksum = 0
     for name in sorted(data.train):
         checksum = zlib.crc32(np.ascontiguousarray(data.train[name]).data, checksum)

@@ -14,14 +14,12 @@ from typing import Any
 
 import numpy as np
 import tomli_w
-from numpy.typing import NDArray
 
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, write_experiment
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
-from comlad.problems import NO_BUFFERS, Objective
 from comlad.process.portability import lock
 from comlad.runs import RoundRecord, Totals, read_summary
 from comlad.session import Session
@@ -66,7 +64,7 @@ class Results(AbstractContextManager["Results"]):
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
             check_no_results(directory, resumed, resume=resume)
-        self.directory = directory
+        self.directory, self.resumed = directory, resumed
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.repeated_bytes = Totals(experiment.devices.count)  # the traffic of those rounds
@@ -136,7 +134,7 @@ class Results(AbstractContextManager["Results"]):
         os.fsync(self._rounds.fileno())
 
     def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
-        """Write the best model if there is one, and then the other results as in `finish`."""
+        """Write the models, and summary.json last: its presence marks the results as complete."""
         problem, objective = prepared.experiment.problem, prepared.objective
         if (best := session.best) is not None:
             with _exporting(self.directory / BEST) as draft:
@@ -144,35 +142,16 @@ class Results(AbstractContextManager["Results"]):
                 write_model_directory(
                     draft, problem, objective, best.model, best.buffers, description=description
                 )
-        model = session.recorded_model
-        self.finish(
-            summary, model, objective, describe_model(prepared, model), session.recorded_buffers
-        )
-
-    def finish(
-        self,
-        summary: Mapping[str, Any],
-        model: NDArray[np.float64],
-        objective: Objective | None = None,
-        description: Mapping[str, Any] | None = None,
-        buffers: NDArray[Any] = NO_BUFFERS,
-    ) -> None:
-        """Write the model, and summary.json last: its presence marks the results as complete.
-
-        Args:
-            objective: Exports a neural network as fine-tuned/ or model.safetensors.
-            description: The contents of model.json, if the model predicts labels.
-            buffers: The model's buffers, for buffers.npy.
-        """
+        model, buffers = session.recorded_model, session.recorded_buffers
+        description = describe_model(prepared, model)
         if len(buffers):
             with _name_in_error(path := self.directory / "buffers.npy"), replacing(path) as file:
                 np.save(file, buffers)
-            objective = objective and objective.with_buffers(buffers)
+            objective = objective.with_buffers(buffers)
         with _name_in_error(path := self.directory / "model.npy"):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
-        if objective is not None:
-            with _exporting(self.directory / EXPORTED) as draft:
-                write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
+        with _exporting(self.directory / EXPORTED) as draft:
+            write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
         for name, contents in (("model.json", description), ("summary.json", summary)):
             if contents:
                 with _name_in_error(path := self.directory / name), replacing(path) as file:
@@ -201,7 +180,6 @@ class Results(AbstractContextManager["Results"]):
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
-    """Write experiment.toml and return its path."""
     with _writing_to(directory):
         directory.mkdir(parents=True, exist_ok=True)
         with replacing(path := directory / "experiment.toml") as file:
@@ -252,7 +230,6 @@ def _encode_experiment(experiment: Experiment) -> bytes:
 
 @contextmanager
 def _name_in_error(path: Path) -> Iterator[None]:
-    """Add the file name to any OSError that the block raises."""
     try:
         yield
     except OSError as error:

@@ -1,6 +1,5 @@
 """The server's estimator state of a device, sent to a process that has lost its own."""
 
-import time
 from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
@@ -124,7 +123,7 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     connections, opened, (both, one) = connect((0, 2), (1,))
     opened.is_measured = True
-    monkeypatch.setattr(time, "perf_counter", count().__next__)
+    monkeypatch.setattr(connections.dispatcher, "_clock", count().__next__)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
     connections.open(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them

@@ -1,11 +1,12 @@
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 from run_events import Event
 from samples import small
 
 from comlad.session import Session
-from comlad_server._recorder import CheckpointWriter
+from comlad_server._recorder import Recorder
 from comlad_server.checkpoints import Checkpoints, ServerTotals, find_checkpoint
 from comlad_server.result_files import Results
 
@@ -20,17 +21,18 @@ async def run_rounds(
     session, totals = Session(PREPARED), ServerTotals(5)
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
-        writer = CheckpointWriter(checkpoints, results, totals, events.append, announced.append)
+        connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
+        recorder = Recorder(session, results, checkpoints, connections)
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
                 break
             results.add_round(record)
-            writer.write_if_due(session)
-            while (task := writer._writing) and not task.done():
+            recorder._save_if_due()
+            while (task := recorder._saving) and not task.done():
                 await asyncio.sleep(0)
         totals.strangers = 7
-        await writer.write_last(session)
+        await recorder.save_last()
     return announced
 
 

@@ -3,7 +3,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 from expected_errors import raises
 from samples import small
@@ -102,7 +101,7 @@ class TestResumedRun:
     def test_removes_the_summary_and_the_model(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 2, rounds=2)
         with resume(tmp_path) as results:
-            results.finish({"rounds": 2}, np.zeros(6))
+            results.finish_run(PREPARED, Session(PREPARED), {"rounds": 2})
 
         resume(tmp_path).close()
 
@@ -173,13 +172,14 @@ def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[i
 
 def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
     network = Mock(export=lambda _, draft: write(draft / "nested/weights.bin", "weights"))
+    prepared = Mock(experiment=EXPERIMENT, data=PREPARED.data, objective=network)
     with Results(tmp_path, EXPERIMENT) as results:
-        results.finish({"rounds": 2}, np.zeros(6), network)
+        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
     notes = write(tmp_path / "fine-tuned/notes.md")
 
     with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
         assert list(notes.parent.iterdir()) == [notes]
-        results.finish({"rounds": 2}, np.zeros(6), network)
+        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
 
     assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
     assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"

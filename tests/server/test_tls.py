@@ -15,7 +15,6 @@ from comlad_deploy.keys import make_keys
 from comlad_server._tls import (
     CertificateReloader,
     choose_transport,
-    device_identity,
     peer_identity,
     server_credentials,
 )
@@ -169,13 +168,13 @@ def call(**properties: bytes) -> grpc.aio.ServicerContext[Any, Any]:
 
 
 def test_a_peer_without_tls_has_no_identity() -> None:
-    assert peer_identity(call(transport_security_type=b"insecure")) is None
+    assert peer_identity(call(transport_security_type=b"insecure"), "device") is None
 
 
 def test_the_identity_of_a_peer_is_in_its_certificate() -> None:
     peer = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:devices:0-4,7")
 
-    assert peer_identity(peer) == PeerIdentity.of_devices([0, 1, 2, 3, 4, 7])
+    assert peer_identity(peer, "device") == PeerIdentity.of_devices([0, 1, 2, 3, 4, 7])
 
 
 @pytest.mark.parametrize(
@@ -191,7 +190,7 @@ def test_the_identity_of_a_peer_is_in_its_certificate() -> None:
 )
 def test_a_certificate_without_an_identity_is_rejected(properties: dict[str, bytes]) -> None:
     with pytest.raises(MessageError) as caught:
-        peer_identity(call(**properties))
+        peer_identity(call(**properties), "device")
 
     assert caught.value.status is Status.UNAUTHENTICATED
 
@@ -200,6 +199,6 @@ def test_the_certificate_of_a_watcher_is_rejected_for_a_device() -> None:
     watcher = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:watcher")
 
     with pytest.raises(MessageError) as caught:
-        device_identity(watcher)
+        peer_identity(watcher, "device")
 
     assert caught.value.status is Status.PERMISSION_DENIED

@@ -17,6 +17,7 @@ from comlad.experiment import Prepared
 from comlad.runs import RoundRecord
 from comlad.session import Simulation, simulate
 from comlad.v1 import training_pb2 as pb
+from comlad_server._peers import Peers
 from comlad_server._stream import Stream
 from comlad_server._training import TrainingRun
 from comlad_server.checkpoints import Checkpoint, Checkpoints
@@ -46,7 +47,10 @@ class Run:
         checkpoints: Checkpoints | None = None,
     ) -> None:
         self.records: list[RoundRecord] = []
-        self.training = TrainingRun(prepared, results, self.observe, checkpoints=checkpoints)
+        checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
+        self.training = TrainingRun(
+            prepared, results, checkpoints, self.observe, Peers(), transport=""
+        )
         self._prepared = prepared
         self._connections, self._prompt = self.training.connections, prompt
         self._streams = [self._stream(device) for device in range(5)]

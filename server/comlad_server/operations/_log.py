@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from typing import Final
 
 from comlad.config import EXPIRY_WARNING_S
 from comlad.runs import (
@@ -16,7 +17,7 @@ from comlad.runs import (
     printable,
     site_metrics,
 )
-from comlad_server._events import DOWNLOADING, Event, format_event, format_ids
+from comlad_server._events import TEXTS, Event, format_event, format_ids
 
 logger = logging.getLogger("comlad_server")
 
@@ -29,21 +30,16 @@ _EXPIRY_S = 86400.0
 # The longest warning, in characters.
 _MAX_WARNING = 1000
 
-# The events that map to a single line, by log level.
-_INFO = {
-    "listening": "listening on {address}",
+# The events that map to a single line, by log level; the highest level of an event applies.
+_INFO = TEXTS | {
     "metrics": "metrics on http://{address}/metrics",
-    "page": "dashboard on {url}",
     "resumed": "resuming at round {round} from {file}",
-    "downloading": DOWNLOADING,
     "started": "starting at round {round}",
     "arithmetic_match": "{devices}: floating-point results match the server's",
     "ready": "{devices} ready",
     "recovered": "restored the lost estimator state of device {device}",
     "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
-    "finished": "finished; results in {directory}",
     "long_round": "round {round}: still waiting for {devices} after {seconds:.0f} s",
-    "delivering": "sending the final model to {devices}",
     "told": "told {devices} that the run is over",
 }
 _WARNINGS = {
@@ -89,8 +85,7 @@ class EventLog:
         clock: Callable[[], float] = time.monotonic,
         date: Callable[[], float] = time.time,
     ) -> None:
-        self._devices = devices
-        self._clock, self._date = clock, date
+        self._devices, self._clock, self._date = devices, clock, date
         # Stray replies by device, in the last round with any.
         self._round = -1
         self._stray: Counter[int] = Counter()
@@ -209,11 +204,8 @@ def log_table(status: RunStatus) -> None:
     if status.rounds_per_second is not None:
         parts.append(f"{status.rounds_per_second:.1f} rounds/s")
     parts.append(f"{status.connected} of {len(status.devices)} connected")
-    table = "\n".join(
-        device_table(
-            status, ["state", "replies", "staleness", "mean_staleness", "layers", "reported"]
-        )
-    )
+    columns: Final = ("state", "replies", "staleness", "mean_staleness", "layers", "reported")
+    table = "\n".join(device_table(status, columns))
     table_logger = logger.getChild("table")
     table_logger.setLevel(logging.INFO)
     table_logger.info("%s:\n%s", ", ".join(parts), table, extra={"event": "table"})

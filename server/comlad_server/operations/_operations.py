@@ -11,6 +11,7 @@ import grpc.aio
 from comlad.experiment import Experiment
 from comlad.runs import RoundRecord, RunState
 from comlad_server._events import Event, Observer, fan_out
+from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
 from comlad_server.checkpoints import Checkpoint
 from comlad_server.dashboard import Dashboard
@@ -28,7 +29,7 @@ class Operations:
     ) -> None:
         self._tracker = StatusTracker(experiment, resumed)
         self._watch = WatchService(self._tracker, peers)
-        self._health = HealthService()
+        self._health, self._peers = HealthService(), peers
         log = EventLog(experiment.devices.count)
         self._is_healthy = False  # whether devices can connect
         self._metrics: str | None = None  # the address
@@ -52,21 +53,20 @@ class Operations:
             self.observe({"event": "metrics", "address": self._metrics})
 
     @asynccontextmanager
-    async def serving(
-        self, server: grpc.aio.Server, metrics: str | None, table_s: float | None
-    ) -> AsyncIterator[None]:
+    async def serving(self, server: grpc.aio.Server, options: ServerOptions) -> AsyncIterator[None]:
         """Run the services. The gRPC server must start inside the block and stop after it."""
         async with AsyncExitStack() as stack:
-            if metrics is not None:
-                served = serve_metrics(metrics, self._tracker, lambda: self._is_healthy)
+            if options.metrics is not None:
+                served = serve_metrics(options.metrics, self._tracker, lambda: self._is_healthy)
                 self._metrics = stack.enter_context(served)
             self._watch.add_to(server)
             self._health.add_to(server)
             stack.callback(self._health.end)
             stack.push_async_callback(self.end)
-            if table_s is not None:
-                self._tables = asyncio.create_task(self._log_tables(table_s))
-            yield
+            if options.table_s is not None:
+                self._tables = asyncio.create_task(self._log_tables(options.table_s))
+            async with self._peers.monitoring(self.observe):
+                yield
 
     @asynccontextmanager
     async def serving_dashboard(
@@ -77,17 +77,13 @@ class Operations:
             yield
             return
         self._dashboard = dashboard
-        dashboard.start(
-            directory,
-            status=lambda: self._tracker.status().to_json(),
-            is_healthy=lambda: self._is_healthy,
-        )
+        status = self._tracker.status
+        dashboard.start(directory, None, lambda: status().to_json(), lambda: self._is_healthy)
         self.observe({"event": "page", "url": dashboard.url})
         try:
             yield
         finally:
-            is_stopped = self._tracker.status().state is RunState.STOPPED
-            await asyncio.to_thread(dashboard.end, at_once=is_stopped)
+            await asyncio.to_thread(dashboard.end, at_once=status().state is RunState.STOPPED)
 
     async def end(self) -> None:
         """Tell watchers how the run ended, and stop logging tables; metrics remain available."""

@@ -1,8 +1,8 @@
 """Prometheus metrics, computed from the run's status at each scrape."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Any, cast
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from prometheus_client import CollectorRegistry, Metric, start_http_server
@@ -10,29 +10,20 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from comlad.config import check_address, split_address
-from comlad.runs import SITE_PREFIX, RunStatus
+from comlad.runs import SITE_PREFIX, DeviceStatus, RunStatus
 from comlad_server._transport import cannot_listen
 from comlad_server.operations._tracker import StatusTracker
 
 # The standard library's backlog of 5 is too small for many concurrent scrapes.
 _WAITING_CONNECTIONS = 128
 
-_Family = type[CounterMetricFamily] | type[GaugeMetricFamily]
-_Values = Mapping[str, float]
-_ASYNCHRONOUS: Mapping[str, tuple[_Family, str, str]] = {
-    "counted_rounds": (CounterMetricFamily, "comlad_counted", "Steps that used a device's update."),
-    "staleness": (GaugeMetricFamily, "comlad_staleness_rounds", "Age of a device's cached update."),
-}
-
 
 class MetricsCollector(Collector):
-    """Converts the run's status into metrics."""
-
     def __init__(self, tracker: StatusTracker) -> None:
         self._tracker = tracker
 
-    def collect(self) -> Iterator[Metric]:
-        return _metrics(self._tracker.status())
+    def collect(self) -> list[Metric]:
+        return [metric for metric in _metrics(self._tracker.status()) if metric.samples]
 
 
 @contextmanager
@@ -68,77 +59,66 @@ def serve_metrics(
 
 
 def _metrics(status: RunStatus) -> Iterator[Metric]:
-    yield CounterMetricFamily("comlad_rounds", "Rounds closed.", value=status.closed_rounds)
-    for name, text, value in (
-        ("round", "The open round.", status.closed_rounds),
-        ("loss", "Loss of the last evaluated model.", status.loss),
-        ("accuracy", "Accuracy of the last evaluated model on held-out samples.", status.accuracy),
-        ("checkpoint_round", "Rounds in the newest checkpoint.", status.checkpoint_round),
-    ):
-        if value is not None:
-            yield GaugeMetricFamily(f"comlad_{name}", text, value=value)
+    yield _metric("rounds_total", "Rounds closed.", status.closed_rounds)
+    yield _metric("round", "The open round.", status.closed_rounds)
+    yield _metric("loss", "Loss of the last evaluated model.", status.loss)
+    text = "Accuracy of the last evaluated model on held-out samples."
+    yield _metric("accuracy", text, status.accuracy)
+    text = "Latest value of each metric of the server, and of each combined site metric."
+    yield _metric("metric", text, status.metrics, "name")
+    yield _metric("checkpoint_round", "Rounds in the newest checkpoint.", status.checkpoint_round)
     text = "Duration of the closed rounds by phase."
-    yield _labelled(CounterMetricFamily, "comlad_round_seconds", text, "phase", status.phases)
+    yield _metric("round_seconds_total", text, status.phases, "phase")
     text = "Bytes of all devices by layer; up is from device to server."
-    layers = CounterMetricFamily("comlad_bytes", text, labels=["layer", "direction"])
-    for direction, counts in status.bytes.items():
-        for layer, count in counts.items():
-            layers.add_metric([layer, direction], count)
-    yield layers
-    text = "Message bytes of one device, without those that the devices of a process share."
-    own = CounterMetricFamily("comlad_device_bytes", text, labels=["device", "direction"])
-    for device in status.devices:
-        for direction, counts in device.bytes.items():
-            own.add_metric([str(device.device), direction], counts.get("message", 0))
-    yield own
-    yield _labelled(CounterMetricFamily, "comlad_faults", "Faults by kind.", "kind", status.faults)
-    if status.audited:
-        text = "Updates recomputed by audits."
-        yield CounterMetricFamily("comlad_audits", text, value=status.audited)
+    yield _metric("bytes_total", text, status.bytes, "direction", "layer")
+    yield _metric("faults_total", "Faults by kind.", status.faults, "kind")
+    yield _metric("audits_total", "Updates recomputed by audits.", status.audited or None)
+    name = "certificate_expiration_timestamp_seconds"
     text = "Expiry time of a certificate, in Unix time."
-    name = "comlad_certificate_expiration_timestamp_seconds"
-    yield _labelled(GaugeMetricFamily, name, text, "certificate", status.certificates)
+    yield _metric(name, text, status.certificates, "certificate")
     late = sum(device.late for device in status.devices)
     states = {"expected": len(status.devices), "connected": status.connected, "late": late}
-    yield _labelled(GaugeMetricFamily, "comlad_devices", "Devices by state.", "state", states)
+    yield _metric("devices", "Devices by state.", states, "state")
+
+    def by_device(name: str, text: str, of: Callable[[DeviceStatus], Any], *labels: str) -> Metric:
+        values = {each.device: of(each) for each in status.devices}
+        return _metric(name, text, values, "device", *labels)
+
+    def message_bytes(device: DeviceStatus) -> dict[str, int]:
+        return {direction: counts.get("message", 0) for direction, counts in device.bytes.items()}
+
+    def claimed(device: DeviceStatus) -> dict[str, float]:
+        """Only the combined metrics; otherwise one device could add series forever."""
+        metrics = device.claimed.get("metrics", {}).items()
+        return {k: x for k, x in metrics if status.metrics.get(SITE_PREFIX + k) is not None}
+
+    text = "Message bytes of one device, without those that the devices of a process share."
+    yield by_device("device_bytes_total", text, message_bytes, "direction")
     text = "1 for a device that an audit has excluded."
-    caught = GaugeMetricFamily("comlad_caught", text, labels=["device", "reason"])
-    for device in status.devices:
-        if device.caught:
-            caught.add_metric([str(device.device), device.caught], 1)
-    if caught.samples:
-        yield caught
+    yield by_device("caught", text, lambda each: {each.caught: 1} if each.caught else {}, "reason")
     text = "Rounds in which a device's reply was accepted."
-    accepted = {str(device.device): device.accepted for device in status.devices}
-    yield _labelled(CounterMetricFamily, "comlad_participation", text, "device", accepted)
-    for field, (kind, name, text) in _ASYNCHRONOUS.items():
-        known = {str(each.device): getattr(each, field) for each in status.devices}
-        if values := {device: value for device, value in known.items() if value is not None}:
-            yield _labelled(kind, name, text, "device", values)
-    yield from _reported(status)
-
-
-def _reported(status: RunStatus) -> Iterator[Metric]:
-    """The named metrics of the run, and the values that devices report."""
-    claims = {str(each.device): each.claimed for each in status.devices}
-    if samples := {i: claim["samples"] for i, claim in claims.items() if "samples" in claim}:
-        text = "Number of training samples, as reported by the device."
-        yield _labelled(GaugeMetricFamily, "comlad_claimed_samples", text, "device", samples)
-    if metrics := {name: value for name, value in status.metrics.items() if value is not None}:
-        text = "Latest value of each metric of the server, and of each combined site metric."
-        yield _labelled(GaugeMetricFamily, "comlad_metric", text, "name", metrics)
+    yield by_device("participation_total", text, lambda each: each.accepted)
+    text = "Steps that used a device's update."
+    yield by_device("counted_total", text, lambda each: each.counted_rounds)
+    text = "Age of a device's cached update."
+    yield by_device("staleness_rounds", text, lambda each: each.staleness)
+    text = "Number of training samples, as reported by the device."
+    yield by_device("claimed_samples", text, lambda each: each.claimed.get("samples"))
     text = "Latest value of a metric, as reported by the device."
-    family = GaugeMetricFamily("comlad_claimed_metric", text, labels=["device", "name"])
-    for device, claim in claims.items():
-        for name, value in claim.get("metrics", {}).items():
-            if SITE_PREFIX + name in metrics:  # otherwise one device could add series forever
-                family.add_metric([device, name], value)
-    if family.samples:
-        yield family
+    yield by_device("claimed_metric", text, claimed, "name")
 
 
-def _labelled(kind: _Family, name: str, text: str, label: str, values: _Values) -> Metric:
-    family = kind(name, text, labels=[label])
-    for key, value in values.items():
-        family.add_metric([key], value)
+def _metric(name: str, text: str, values: Any, *labels: str) -> Metric:
+    """A counter if the name ends with _total, otherwise a gauge.
+
+    `values` has one level of mappings for each label. A value of None is left out.
+    """
+    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = kind(f"comlad_{name}", text, labels=labels)
+    samples: list[tuple[list[str], Any]] = [([], values)]
+    for _ in labels:
+        samples = [([*keys, str(k)], x) for keys, nested in samples for k, x in nested.items()]
+    for keys, value in samples:
+        if value is not None:
+            family.add_metric(keys, value)
     return family

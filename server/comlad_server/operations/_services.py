@@ -15,7 +15,7 @@ from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
 from comlad_server._peers import Peers, abort
-from comlad_server._tls import watcher_identity
+from comlad_server._tls import peer_identity
 from comlad_server.operations._tracker import StatusTracker
 
 _MAX_WATCHERS = 16
@@ -49,9 +49,7 @@ class WatchService:
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Responses are already serialised."""
-        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Watch": grpc.unary_stream_rpc_method_handler(self.watch)
-        }
+        methods: dict[str, Any] = {"Watch": grpc.unary_stream_rpc_method_handler(self.watch)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_WATCH, methods),))
         # Since gRPC 1.84 a registered method has its own queue, so watchers do not wait behind the
         # calls of devices.
@@ -60,7 +58,7 @@ class WatchService:
     async def watch(self, _: bytes, context: _Context) -> None:
         """Send the status now and after changes, until the run is over."""
         try:
-            with self._peers.admitted(context, watcher_identity(context)):
+            with self._peers.admitted(context, peer_identity(context, "watcher")):
                 await self._serve(context)
         except MessageError as error:
             await abort(context, error)

@@ -47,6 +47,8 @@ class StatusTracker:
 
     def observe(self, event: Event) -> None:
         with self._lock:
+            if event["event"] in self._faults:
+                self._faults[event["event"]] += 1
             self._update_run(event)
             self._update_devices(event)
             self.changes += 1
@@ -72,10 +74,7 @@ class StatusTracker:
                     self._marks.append((now, self._totals.rounds))
             case "unfinished":  # rounds without a record
                 self._totals.add_bytes(event["traffic"])
-            case "stranger" | "cut_off" as kind:
-                self._faults[kind] += 1
             case "repeated":
-                self._faults["repeated"] += 1
                 self._reason = f"{event['reason']}; the round stays open"
             case "certificates":
                 self._certificates = event["expires"]

@@ -1,13 +1,20 @@
-"""Tell the devices that the run is over, even if they are disconnected or far behind.
+"""The end of a run: deliver the final model, and tell the devices that the run is over.
 
-A device that misses the end would wait for the server forever.
+A device that misses the end, because it is disconnected or far behind, would wait forever.
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, nullcontext, suppress
+from functools import cache, partial
+from typing import Any
 
+from comlad.estimators import Vector
+from comlad.experiment import Prepared
+from comlad.prediction import describe_model
 from comlad.process.tcp import ConnectionIndex
+from comlad.runs import SiteReport
+from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
@@ -15,6 +22,62 @@ from comlad_server._stream import Stream
 _FINISH_S, _FINISH_PER_STREAM_S = 5.0, 0.003
 # The interval between checks for an acknowledgement.
 _POLL_S = 0.05
+
+
+class FinalModel:
+    """The final model, for the device processes that ask for it."""
+
+    def __init__(self) -> None:
+        self.pending: set[int] = set()  # devices that have asked for it, but not confirmed it
+        self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
+        self._received: set[int] = set()
+        self._rounds = -1
+        self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
+
+    def joined(self, stream: Stream) -> None:
+        """Record whether the devices of a new stream want the model."""
+        self.pending.difference_update(stream.devices)
+        if stream.wants_model:
+            self.pending.update(stream.devices)
+
+    def publish(self, prepared: Prepared, rounds: int, model: Vector, buffers: Vector) -> None:
+        """Make the model available. It is encoded only if a process asks for it."""
+        self._rounds, description = rounds, describe_model(prepared, model)
+        self._encode = cache(partial(encode_final_model, rounds, model, buffers, description))
+
+    def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
+        """The model as a dataset, if a stream that may fetch it has asked for its digest."""
+        if stream.wants_model and self._encode and self._encode()[1].sha256 == sha256:
+            return self._encode()[1:]
+        return None
+
+    def is_due(self, stream: Stream) -> bool:
+        """Return True if the model is published, and this stream has yet to confirm it."""
+        return stream.wants_model and self._encode is not None
+
+    def offer(self, stream: Stream) -> None:
+        """Tell a ready stream to fetch the model, if that is due."""
+        if stream.wants_model and self._encode:
+            stream.drop_round()
+            with suppress(ConnectionError):  # it does not read its messages
+                stream.send(self._encode()[0])
+
+    def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
+        """Receive a Report, and return True if it confirms the model."""
+        if not self.is_due(stream) or round != self._rounds:
+            return False
+        stream.wants_model = False
+        self.pending.difference_update(stream.devices)
+        self._received.update(stream.devices)
+        self.reports = {**reports, **self.reports}  # a device's first report counts
+        return True
+
+    def summary(self) -> dict[str, Any]:
+        """The key `final_model` of summary.json; empty if no device asked for the model."""
+        if self._encode is None or not (self._received or self.pending):
+            return {}
+        devices = {"received": sorted(self._received), "missing": sorted(self.pending)}
+        return {"final_model": {"bytes": self._encode()[1].size, **devices}}
 
 
 class LateDevices:
