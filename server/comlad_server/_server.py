@@ -22,11 +22,11 @@ from comlad.wire import encode_finished
 from comlad_server._connections import Connections
 from comlad_server._ending import LateDevices
 from comlad_server._events import Observer, event_printer
-from comlad_server._link import LinkCounter
 from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._tls import choose_transport, server_credentials
+from comlad_server._traffic import LinkCounter
 from comlad_server._training import TrainingRun
 from comlad_server._transport import cannot_listen, connection_limit, transport_options
 from comlad_server.checkpoints import (

@@ -31,8 +31,8 @@ from comlad.wire import (
     shared_welcome,
 )
 from comlad_server._connections import Connections
+from comlad_server._device_claims import Fingerprints
 from comlad_server._downloads import Downloads
-from comlad_server._fingerprints import Fingerprints
 from comlad_server._limits import CallLimit, PerPeerLock
 from comlad_server._peers import Call, Peers, abort
 from comlad_server._stream import Stream

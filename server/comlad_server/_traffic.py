@@ -7,27 +7,30 @@
 """
 
 import asyncio
+import socket
+import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import unquote
 
+from comlad.errors import ConfigError
 from comlad.process.congestion import CongestionControl
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
-from comlad.process.tcp import ConnectionIndex, TcpCounter
-from comlad.runs import ByteCount, Direction, MessagePart, Totals
+from comlad.process.tcp import ConnectionIndex, TcpCounter, normalize_address
+from comlad.runs import ByteCount, Direction, MessagePart, Totals, Traffic
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
-from comlad_server._link import LinkCounter
 from comlad_server._stream import Stream
 
 # The interval at which connections without a stream are counted.
 _SWEEP_S = 1.0
 # At the end of a run: the longest wait for bytes that are under way, and the polling interval.
 _SETTLE_S, _POLL_S = 2.5, 0.05
+_NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
 
 class _Meter:
@@ -65,7 +68,7 @@ class TrafficCounter:
     """Charges the traffic of all connections to the open round, or to `setup`."""
 
     def __init__(self, setup: ByteCount, observe: Observer) -> None:
-        self.links: LinkCounter | None = None  # set if the network interfaces are counted
+        self.links: LinkCounter | None = None  # set by --count-link
         self.congestion = CongestionControl()
         self.recorded_rounds: Callable[[], float] = lambda: float("inf")
         self._setup = self._current = setup
@@ -210,3 +213,76 @@ class TrafficCounter:
         self._sweep = None
         for peer in list(self._ended):
             self._count_ended(peer)
+
+
+class LinkCounter:
+    """Counts the traffic of the interfaces that carry streams, starting at construction.
+
+    An interface counts all of its traffic; --count-link asserts that nothing else uses it.
+    """
+
+    def __init__(self) -> None:
+        if sys.platform != "linux":
+            raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
+        self._before = _read_counters()
+        self._devices: dict[str, tuple[int, ...]] = {}  # behind each interface
+
+    def add(self, stream: Stream) -> None:
+        """Find a stream's interface; it has none if the peer is local or the address is unknown."""
+        stream.interface = name = _find_interface(*stream.tcp.addresses) if stream.tcp else None
+        if name is None:
+            return
+        # Keep devices whose stream has ended: their packets may still be in flight.
+        devices = self._devices.setdefault(name, stream.devices)
+        if set(stream.devices) - set(devices):
+            self._devices[name] = tuple(sorted({*devices, *stream.devices}))
+
+    def count(
+        self, streams: Iterable[Stream], others: Collection[Stream]
+    ) -> Iterator[tuple[tuple[int, ...], Traffic | None]]:
+        """Yield the devices behind each interface and its new traffic (None if unknown).
+
+        An interface that also carries one of the `others` is left for a later call, so that its
+        count stays comparable with the TCP counts of `streams`.
+        """
+        names: set[str] = set()
+        for stream in streams:
+            if stream.interface is None:
+                yield stream.devices, None
+            else:
+                names.add(stream.interface)
+        names.difference_update(stream.interface or "" for stream in others)
+        if not names:
+            return
+        now = _read_counters()
+        for name in sorted(names):
+            before, after = self._before.get(name, _NO_TRAFFIC), now.get(name, _NO_TRAFFIC)
+            self._before[name] = after
+            traffic = Traffic(*(b - a for a, b in zip(before, after, strict=True)))
+            # Counters decrease if the interface was removed: its last traffic is unknown.
+            yield self._devices[name], None if min(traffic) < 0 else traffic
+
+
+def _read_counters() -> dict[str, Traffic]:
+    """The traffic of each interface since it was created."""
+    import psutil  # only --count-link needs it
+
+    return {
+        name: Traffic(io.bytes_recv, io.bytes_sent, io.packets_recv, io.packets_sent)
+        for name, io in psutil.net_io_counters(pernic=True, nowrap=False).items()
+    }
+
+
+def _find_interface(address: str, peer: str) -> str | None:
+    """The interface with this address; None if it is ambiguous or the peer is local."""
+    import psutil
+
+    owners: dict[str, set[str]] = {}
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                # A labelled address is listed as eth0:label.
+                interface = name.partition(":")[0]
+                owners.setdefault(normalize_address(entry.address), set()).add(interface)
+    names = owners.get(address, set())
+    return next(iter(names)) if len(names) == 1 and peer not in owners else None

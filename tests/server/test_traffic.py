@@ -10,9 +10,9 @@ from expected_errors import raises
 
 from comlad.process.tcp import ConnectionIndex
 from comlad.runs import Traffic
-from comlad_server import _link
-from comlad_server._link import LinkCounter
+from comlad_server import _traffic
 from comlad_server._stream import Stream
+from comlad_server._traffic import LinkCounter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
 
@@ -31,8 +31,8 @@ class Counters(dict[str, Traffic]):
 @pytest.fixture
 def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
     counters = Counters()
-    monkeypatch.setattr(_link, "_read_counters", lambda: dict(counters))
-    monkeypatch.setattr(_link, "_find_interface", lambda address, _: address)
+    monkeypatch.setattr(_traffic, "_read_counters", lambda: dict(counters))
+    monkeypatch.setattr(_traffic, "_find_interface", lambda address, _: address)
     return counters
 
 
@@ -140,8 +140,8 @@ def test_a_peer_on_a_different_interface_of_this_host_is_local(
     found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
 
-    assert _link._find_interface("172.17.0.1", "192.0.2.1") is None
-    assert _link._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
+    assert _traffic._find_interface("172.17.0.1", "192.0.2.1") is None
+    assert _traffic._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
 
 
 # Packets to any address of this host take the loopback interface.
