@@ -26,8 +26,8 @@ from comlad.attacks import Schedule
 from comlad.engine import AttackOptions
 from comlad.experiment import ExternalAttack
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
-from comlad.network import PROFILES
-from comlad.network._table import _Group, _NetworkKeys, _OutageKeys, _ServerKeys, _TraceFile
+from comlad.network import PROFILES, Network, Outage
+from comlad.network._table import _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
 from comlad.problems._pretrained import Lora
 from comlad.steps._local_optimizers import _KINDS, Optimizer
@@ -49,10 +49,10 @@ PLAIN: dict[str, type] = {
     "problem.lora": Lora,
     "attack.schedule": Schedule,
     "evaluation.trigger": Trigger,
-    "network": _NetworkKeys,
+    "network": Network,
     "network.server": _ServerKeys,
     "network.groups.NAME": _Group,
-    "outage": _OutageKeys,
+    "outage": Outage,
     "trace": _TraceFile,
 }
 # In the order of the page. A table that is missing here comes last, with its class's summary.

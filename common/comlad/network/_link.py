@@ -54,12 +54,9 @@ class Trace:
 
     Each line of a trace file is a millisecond in which the link can deliver 1,500 bytes. Unused
     capacity is lost, and the trace repeats after its last timestamp.
-
-    Args:
-        slots: The sorted timestamps, modulo `period_ms`.
     """
 
-    slots: tuple[int, ...] = field(repr=False)
+    slots: tuple[int, ...] = field(repr=False)  # the sorted timestamps, modulo `period_ms`
     period_ms: int
 
     @classmethod
@@ -137,18 +134,13 @@ class Outage:
 
 @dataclass(frozen=True, slots=True)
 class Channel:
-    """One direction of a link: a queue, a capacity, random loss and a propagation delay.
-
-    Args:
-        loss: The probability that a packet is lost.
-        queue_bytes: The size of the drop-tail queue in front of the link.
-    """
+    """One direction of a link: a queue, a capacity, random loss and a propagation delay."""
 
     capacity: Rate | Trace = Rate()
     delay_s: float = 0.0
-    loss: float = 0.0
+    loss: float = 0.0  # the probability that a packet is lost
     outages: tuple[Outage, ...] = ()
-    queue_bytes: float = math.inf
+    queue_bytes: float = math.inf  # the size of the drop-tail queue in front of the link
 
     def departure(self, start: float, size: float) -> float:
         """The time at which the link has sent `size` bytes and is idle again; infinite if never.

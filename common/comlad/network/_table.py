@@ -5,11 +5,13 @@ The table only affects timing. It changes the model only if it makes a device mi
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path, PurePath
-from typing import Any, ClassVar, Literal, NamedTuple, Self
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from comlad.config import (
+    Probability,
+    Validated,
     error_context,
     invalid,
     parse_ids,
@@ -22,8 +24,10 @@ from comlad.errors import ConfigError
 from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
 from comlad.rng import Stream, run_generator
 
+T = TypeVar("T")
 _MIN_QUEUE_MS, _MIN_QUEUE_PACKETS = 100.0, 20
-_COMPUTER_KEYS = "compute_s", "compute_spread", "compute_jitter", "absences"
+_Milliseconds = Annotated[float, lambda x: 0 <= x <= 60_000, "must be between 0 and 60,000"]
+_Spread = Annotated[float, lambda x: 0 <= x <= 5, "must be between 0 and 5"]
 
 
 class Profile(NamedTuple):
@@ -59,24 +63,8 @@ class Computer(NamedTuple):
     absences: tuple[Outage, ...]
 
 
-class _Table:
-    """A dataclass that can be nested in a table."""
-
-    __slots__ = ()
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, object], also: Sequence[str] = ()) -> Self:
-        for key in ("uplink", "downlink", "egress", "ingress"):
-            if isinstance(rate := table.get(key), int | float):
-                raise invalid(key, rate, 'must have a unit, as in "10mbit"', code="wrong-type")
-        return read_fields(cls, table, also)
-
-    def to_table(self) -> dict[str, Any]:
-        return write_fields(self)
-
-
 @dataclass(frozen=True, slots=True)
-class _TraceFile(_Table):
+class _TraceFile:
     """A recorded capacity, used instead of a constant rate.
 
     Args:
@@ -87,12 +75,7 @@ class _TraceFile(_Table):
 
 
 @dataclass(frozen=True, slots=True)
-class _OutageKeys(Outage, _Table):
-    pass
-
-
-@dataclass(frozen=True, slots=True)
-class _LinkKeys(_Table):
+class _LinkKeys(Validated):
     """The keys of a device and its link. An omitted key is inherited.
 
     Args:
@@ -117,36 +100,32 @@ class _LinkKeys(_Table):
     profile: str | None = None
     uplink: str | _TraceFile | None = None
     downlink: str | _TraceFile | None = None
-    rtt_ms: float | None = None
+    rtt_ms: _Milliseconds | None = None
     loss: float | None = None
-    queue_ms: float | None = None
-    outages: tuple[_OutageKeys, ...] | None = None
+    queue_ms: _Milliseconds | None = None
+    outages: tuple[Outage, ...] | None = None
     compute_s: float | tuple[float, ...] | None = None
-    compute_spread: float | None = None
-    compute_jitter: float | None = None
-    absences: tuple[_OutageKeys, ...] | None = None
+    compute_spread: _Spread | None = None
+    compute_jitter: Probability | None = None
+    absences: tuple[Outage, ...] | None = None
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         is_known = self.profile is None or self.profile in PROFILES
         names = f"must be one of {', '.join(PROFILES)}"
         require(is_known, "profile", self.profile, names, code="unknown-name")
         _check_link(self.outages, uplink=self.uplink, downlink=self.downlink)
-        for key, value in (("rtt_ms", self.rtt_ms), ("queue_ms", self.queue_ms)):
-            require(0 <= (value or 0) <= 60_000, key, value, "must be between 0 and 60,000")
         is_fraction = 0 <= (self.loss or 0) < 1
         require(is_fraction, "loss", self.loss, "must be at least 0 and below 1", "1% is 0.01")
         _check_link(self.absences, "absences")
         times = self.compute_s if isinstance(self.compute_s, tuple) else [self.compute_s or 0]
         is_valid = all(0 <= each <= 10**6 for each in times)
         require(is_valid, "compute_s", self.compute_s, "must be between 0 and 1,000,000")
-        for key, most in (("compute_spread", 5), ("compute_jitter", 1)):
-            value = getattr(self, key)
-            require(0 <= (value or 0) <= most, key, value, f"must be between 0 and {most}")
 
     def given(self) -> dict[str, Any]:
         """The keys that this table sets, directly or through its profile."""
         keys = PROFILES[self.profile]._asdict() if self.profile else {}
-        names = "uplink", "downlink", "rtt_ms", "loss", "queue_ms", "outages", *_COMPUTER_KEYS
+        names = (each.name for each in fields(_LinkKeys))
         return keys | {key: value for key in names if (value := getattr(self, key)) is not None}
 
 
@@ -166,7 +145,7 @@ class _Group(_LinkKeys):
 
 
 @dataclass(frozen=True, slots=True)
-class _ServerKeys(_Table):
+class _ServerKeys:
     """The server's own link, which all devices share.
 
     Args:
@@ -181,15 +160,22 @@ class _ServerKeys(_Table):
 
     egress: str | None = None
     ingress: str | None = None
-    outages: tuple[_OutageKeys, ...] | None = None
+    outages: tuple[Outage, ...] | None = None
 
     def __post_init__(self) -> None:
         _check_link(self.outages, egress=self.egress, ingress=self.ingress)
 
+    @classmethod
+    def from_table(cls, table: Mapping[str, object]) -> "_ServerKeys":
+        return _read(cls, table)
+
 
 @dataclass(frozen=True, slots=True)
-class _NetworkKeys(_LinkKeys):
-    """The keys of [network] itself.
+class Network(_LinkKeys):
+    """The links of an experiment. Every device has its own link, and all share the server's.
+
+    A device's keys come from, in increasing precedence: the profile of [network], the keys of
+    [network], the profile of the device's group, and the keys of that group.
 
     Args:
         server: The server's own link.
@@ -201,24 +187,13 @@ class _NetworkKeys(_LinkKeys):
     server: _ServerKeys | None = None
     congestion: str | None = None
     attackers: Literal["honest", "first", "last"] | None = None
+    groups: Mapping[str, _Group] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         _LinkKeys.__post_init__(self)
         name = "cubic" if self.congestion is None else self.congestion
         is_name = name.isascii() and name.isidentifier()
         require(is_name, "congestion", name, 'must be an algorithm such as "cubic" or "bbr"')
-
-
-@dataclass(frozen=True, slots=True)
-class Network:
-    """The links of an experiment. Every device has its own link, and all share the server's.
-
-    A device's keys come from, in increasing precedence: the profile of [network], the keys of
-    [network], the profile of the device's group, and the keys of that group.
-    """
-
-    keys: _NetworkKeys = field(default_factory=_NetworkKeys)
-    groups: Mapping[str, _Group] = field(default_factory=dict)
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any], directory: PurePath | None = None) -> "Network":
@@ -231,22 +206,13 @@ class Network:
         groups = {}
         for name, group in tables.items():
             with error_context(f"groups.{name}"):
-                groups[name] = _with_paths(_Group.from_table(group), directory)
-        return cls(_with_paths(_NetworkKeys.from_table(own, ["groups"]), directory), groups)
+                groups[name] = _read(_Group, group, directory)
+        return replace(_read(cls, own, directory), groups=groups)
 
     def to_table(self) -> dict[str, Any]:
-        groups = {name: group.to_table() for name, group in self.groups.items()}
-        return self.keys.to_table() | ({"groups": groups} if groups else {})
-
-    @property
-    def congestion(self) -> str | None:
-        """The default TCP congestion control of all hosts; None keeps that of this machine."""
-        return self.keys.congestion
-
-    @property
-    def attackers(self) -> str:
-        """When Byzantine devices reply: "first", "last", or like "honest" devices."""
-        return self.keys.attackers or "honest"
+        table = write_fields(self)
+        groups = {name: write_fields(group) for name, group in table.pop("groups").items()}
+        return table | ({"groups": groups} if groups else {})
 
     def check(self, count: int) -> None:
         """Raise ConfigError unless the groups and computation times fit `count` devices."""
@@ -261,7 +227,7 @@ class Network:
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
         self.computers(count, 0)
-        for keys in (self.keys, *self.groups.values()):
+        for keys in (self, *self.groups.values()):
             _check_link((*(keys.outages or ()), *self.server_link().up.outages))
 
     def simulation_warnings(self) -> list[str]:
@@ -273,20 +239,20 @@ class Network:
 
     def check_emulated(self) -> None:
         """Raise ConfigError if a key is set that real processes cannot follow."""
-        for key in self._used("absences") + ["attackers"] * (self.attackers != "honest"):
+        for key in self._used("absences") + ["attackers"] * (self.attackers in ("first", "last")):
             fix = "use outages instead" if key == "absences" else "put the attackers in a group"
             message = f'[network] {key} requires the engine "inprocess"; for processes, {fix}'
             raise ConfigError(message, key=f"network.{key}", code="conflict")
 
     def _used(self, *keys: str) -> list[str]:
-        tables = self.keys, *self.groups.values()
+        tables = self, *self.groups.values()
         return [key for key in keys if any(getattr(table, key) for table in tables)]
 
     def computers(self, count: int, seed: int) -> list[Computer]:
         """The speed and the absences of each device."""
         normal = run_generator(seed, Stream.SPEEDS).standard_normal(count).tolist()
         computers, seconds = dict[int, Computer](), dict.fromkeys(range(count), 0.0)
-        tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self.keys, range(count))]
+        tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
         tables += [(f"groups.{name}.", group, group.ids()) for name, group in self.groups.items()]
         for place, table, ids in tables:
             if isinstance(times := table.compute_s, tuple):
@@ -295,7 +261,7 @@ class Network:
                 seconds.update(zip(ids, times, strict=True))
             elif times is not None:
                 seconds |= dict.fromkeys(ids, times)
-            keys = self.keys.given() | table.given()
+            keys = self.given() | table.given()
             spread, jitter = keys.get("compute_spread", 0), keys.get("compute_jitter", 0)
             if (spread or jitter) and "compute_s" not in keys and (place or not self.groups):
                 message = "compute_spread and compute_jitter scale compute_s; set it as well"
@@ -307,16 +273,16 @@ class Network:
 
     def links(self, count: int) -> list[Link]:
         """The link of each device; raises ConfigError if a trace cannot be read."""
-        links = [_link(self.keys.given(), "[network]")] * count
+        links = [_link(self.given(), "[network]")] * count
         for name, group in self.groups.items():
-            link = _link(self.keys.given() | group.given(), f"[network.groups.{name}]")
+            link = _link(self.given() | group.given(), f"[network.groups.{name}]")
             for device in group.ids():
                 links[device] = link
         return links
 
     def server_link(self) -> Link:
         """The link that the traffic of all devices shares. It adds no delay and no loss."""
-        server = self.keys.server or _ServerKeys()
+        server = self.server or _ServerKeys()
         keys = {"uplink": server.ingress, "downlink": server.egress, "outages": server.outages}
         return _link({key: value for key, value in keys.items() if value}, "[network.server]")
 
@@ -330,9 +296,20 @@ class Network:
         return tuple(map(tuple, parts.values()))
 
     def trace_files(self) -> list[Path]:
-        tables = self.keys, *self.groups.values()
+        tables = self, *self.groups.values()
         capacities = [each for keys in tables for each in (keys.uplink, keys.downlink)]
         return [Path(each.trace) for each in capacities if isinstance(each, _TraceFile)]
+
+
+def _read(cls: type[T], table: Mapping[str, object], directory: PurePath | None = None) -> T:
+    """Read the keys of a link, and make the paths of its traces absolute."""
+    own = dict(table)
+    for key in ("uplink", "downlink", "egress", "ingress"):
+        if isinstance(rate := own.get(key), int | float):
+            raise invalid(key, rate, 'must have a unit, as in "10mbit"', code="wrong-type")
+        if isinstance(rate, Mapping) and isinstance(path := rate.get("trace"), str):
+            own[key] = {**rate, "trace": str(Path(directory or "", path).absolute())}
+    return read_fields(cls, own)
 
 
 def _link(keys: Mapping[str, Any], place: str) -> Link:
@@ -359,11 +336,3 @@ def _check_link(
     if sum(each.for_s / each.every_s for each in outages or () if each.every_s) >= 1:
         message = f"{name} may leave no time in which the link works; shorten for_s"
         raise ConfigError(message, key=name, code="conflict")
-
-
-def _with_paths(keys: Any, directory: PurePath | None) -> Any:
-    for key in ("uplink", "downlink"):
-        if isinstance(file := getattr(keys, key), _TraceFile):
-            path = Path(directory or "", file.trace).absolute()
-            keys = replace(keys, **{key: _TraceFile(str(path))})
-    return keys

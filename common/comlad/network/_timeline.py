@@ -27,18 +27,13 @@ _DOWN, _UP, _ARRIVED = range(3)
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The links and the computation speeds of a run's N devices.
-
-    Args:
-        gradients: The number of gradients in a local step, each of one data subset.
-        steps: The number of local steps in a round.
-    """
+    """The links and the computation speeds of a run's N devices."""
 
     network: Network
     computers: Sequence[Computer]
     seed: int
-    gradients: int
-    steps: int
+    gradients: int  # in a local step, each of one data subset
+    steps: int  # the local steps in a round
 
     def step_seconds(self, round: int | None = None) -> list[float]:
         """Each device's time for a local step: in a round, or without jitter if that is None."""
@@ -59,16 +54,11 @@ class Exchange(NamedTuple):
 
 
 class Timeline:
-    """The exchanges that are in progress. The caller passes all times in ascending order.
-
-    Attributes:
-        links: The link of each device, including the outages of the server's link.
-        exchanges: The unfinished exchange of each process.
-    """
+    """The exchanges that are in progress. The caller passes all times in ascending order."""
 
     def __init__(self, fleet: Fleet) -> None:
         server = fleet.network.server_link()
-        self.links = [
+        self.links = [  # by device, including the outages of the server's link
             Link(*(replace(x, outages=x.outages + server.up.outages) for x in (own.up, own.down)))
             for own in fleet.network.links(len(fleet.computers))
         ]

@@ -128,7 +128,7 @@ class SimulatedClock(ArrivalSource):
             return
         self._network.send(chain(*idle), self.now)
         timing, attackers, first = fleet.network.attackers, frozenset[int](), list[Process]()
-        if timing != "honest":
+        if timing in ("first", "last"):
             attackers = byzantine_devices(self._roster.devices, fleet.seed, cohort.round)
         for process in (each for each in idle if not cohort.sent.isdisjoint(each)):
             if attackers.issuperset(process):
