@@ -54,14 +54,11 @@ def split_address(address: str) -> tuple[str, int]:
 def is_loopback(address: str) -> bool:
     """Return True if HOST:PORT is a loopback address. The only such host name is localhost."""
     host = address.rpartition(":")[0]
-    if host == "localhost":
-        return True
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
+    is_bracketed = host.startswith("[") and host.endswith("]")
+    if ":" in host and not is_bracketed:
         return False
     try:
-        return ip_address(host).is_loopback
+        return host == "localhost" or ip_address(host[1:-1] if is_bracketed else host).is_loopback
     except ValueError:
         return False
 

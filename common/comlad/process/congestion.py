@@ -23,15 +23,11 @@ _LAN_RTT_US = 1000
 
 
 class CongestionControl:
-    """Applies the --congestion option; raises ConfigError if it names an unavailable algorithm.
-
-    Attributes:
-        warnings: Why "auto" could not select BBR; it has at most one entry.
-    """
+    """Applies the --congestion option; raises ConfigError if it names an unavailable algorithm."""
 
     def __init__(self, choice: str = AUTO) -> None:
         self._choice = choice
-        self.warnings: list[str] = []
+        self.warnings: list[str] = []  # why "auto" could not select BBR; at most one entry
         if choice not in (AUTO, SYSTEM):
             with socket.socket() as probe:
                 if problem := _select(choice, probe):

@@ -102,9 +102,8 @@ class _Deadline:
         elif not is_first:
             self._exit()
         elif os.isatty(2):
-            _call_later(
-                _HINT_S, lambda: self._report("stopping; press Ctrl-C again to exit immediately")
-            )
+            hint = "stopping; press Ctrl-C again to exit immediately"
+            _call_later(_HINT_S, lambda: self._report(hint))
         if is_first:
             self._stop(number)
 
