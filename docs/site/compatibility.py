@@ -5,7 +5,7 @@ python docs/site/compatibility.py > docs/reference/compatibility.md
 
 import re
 
-from comlad.experiment import CONFLICTS, Conflict
+from comlad.experiment import CONFLICTS
 
 _HEAD = """\
 # Feature compatibility
@@ -35,24 +35,24 @@ _TAIL = """\
 
 
 def page() -> str:
-    conflicts = [row for row in CONFLICTS if not row.requires]
-    impossible = [row for row in conflicts if row.kind == "impossible"]
-    missing = [row for row in conflicts if row.kind == "not implemented"]
-    required = [row for row in CONFLICTS if row.requires]
     return "\n".join(
         [
             _HEAD,
-            _section("Impossible combinations", "cannot be combined with", impossible),
-            _section("Combinations that are not implemented", "cannot be combined with", missing),
-            _section("Requirements", "requires", required),
+            _section("Impossible combinations", "cannot be combined with", "impossible"),
+            _section(
+                "Combinations that are not implemented",
+                "cannot be combined with",
+                "not implemented",
+            ),
+            _section("Requirements", "requires", "required"),
             _TAIL,
         ]
     )
 
 
-def _section(title: str, relation: str, rows: list[Conflict]) -> str:
+def _section(title: str, relation: str, kind: str) -> str:
     lines = [f"## {title}\n", f"| feature | {relation} | reason | fix |", "|---|---|---|---|"]
-    for row in rows:
+    for row in (row for row in CONFLICTS if row.kind == kind):
         cells = row.a.name, row.b.name, row.reason, row.fix
         lines.append(f"| {' | '.join(map(_with_code_spans, cells))} |")
     return "\n".join(lines) + "\n"

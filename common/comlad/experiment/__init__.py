@@ -1,10 +1,9 @@
 """Experiments: read, validate and write their files, and load their data."""
 
-from comlad.experiment._build import secrets_of
 from comlad.experiment._compatibility import CONFLICTS, Conflict, Setup, check_compatibility
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features.audits import reassigns_subsets
-from comlad.experiment._features.device_data import HeldOutEvaluator
+from comlad.experiment._features.device_data import HeldOutEvaluator, secrets_of
 from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
 from comlad.experiment._prepare import prepare
 from comlad.experiment._prepared import Prepared

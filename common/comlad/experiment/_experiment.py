@@ -1,7 +1,9 @@
 """The Experiment class: all components and settings of a run."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+
+import numpy as np
 
 from comlad.aggregation import Aggregation, UsesTrustedDevice, Weighting
 from comlad.attacks import Attack, ChecksDevices
@@ -17,7 +19,7 @@ from comlad.experiment._compatibility import Runner, Setup, check_compatibility
 from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
-from comlad.problems import External, FiniteSumObjective, Objective, Problem, Trigger
+from comlad.problems import External, Problem, Trigger
 from comlad.rng import Stream, run_generator
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -42,15 +44,7 @@ class ExternalAttack:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """Everything that determines the result of a run.
-
-    Each component validates its own parameters. This class checks the combination.
-
-    Args:
-        attack_options: The keys of [attack] that every kind has.
-        filled_in: The dotted keys that a preset, [audit] or coding.load has filled in, by source.
-            It is only used for messages, and is neither compared nor saved.
-    """
+    """Everything that determines the result of a run; it checks that the parts fit together."""
 
     name: str
     seed: int
@@ -70,8 +64,9 @@ class Experiment:
     start_from: str | None = None
     audit: Audit | None = None
     privacy: Privacy | None = None
-    attack_options: AttackOptions = field(default_factory=AttackOptions)
+    attack_options: AttackOptions = field(default_factory=AttackOptions)  # shared by all kinds
     network: Network | None = None
+    # The dotted keys that a preset, [audit] or coding.load has set, by source; only for messages.
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -111,9 +106,8 @@ class Experiment:
             attack=self.attack,
             devices=self.devices,
             aggregator=self.aggregator,
-            measures_gradients=self.evaluation.gradients,
+            evaluation=self.evaluation,
             runner=runner,
-            stops_early=self.evaluation.patience is not None,
             has_buffers=has_buffers,
             attack_target=self.attack_options.replaces,
         )
@@ -140,6 +134,11 @@ class Experiment:
         """True if device k computes only subset k in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
 
+    @property
+    def subsets_per_device(self) -> int:
+        everyone = np.arange(self.devices.count)
+        return int(self.coding.subsets(everyone[:1], everyone).shape[1])
+
     def simulation_warnings(self) -> list[str]:
         """Warnings about the settings that the in-process engine cannot follow."""
         network, count = self.network, self.devices.count
@@ -155,13 +154,6 @@ class Experiment:
                 '[devices] deadline_s does not interrupt a slow script; use the engine "processes"'
             )
         return warnings
-
-    def adapted_to(self, objective: Objective) -> "Experiment":
-        """Drop a preset's batch size if the objective has no samples to draw."""
-        is_preset = any("sampling.batch_size" in keys for keys in self.filled_in.values())
-        if is_preset and not isinstance(objective, FiniteSumObjective):
-            return replace(self, sampling=Sampling())
-        return self
 
     def weighting(self, stated: Mapping[int, int]) -> Weighting:
         """The aggregation weights for the sample counts that devices report, by device ID."""

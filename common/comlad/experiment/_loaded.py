@@ -1,34 +1,30 @@
-"""An experiment together with its data."""
+"""An experiment together with its data, and the interface of the features that set it up."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
+from comlad.engine import HookState, Roster, RoundHook, ServerState
 from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
+from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective
+from comlad.runs import Totals
+
+SavedHooks = Mapping[str, HookState]
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """An experiment and its data, validated against each other.
+    """An experiment and its data, validated against each other."""
 
-    Args:
-        experiment: The experiment, including all defaults that depend on the data.
-        data: The data of all devices. It has no training data if devices hold their own.
-        objective: The objective over all data; over the test data if the server has no other.
-        evaluated: The objective over the samples on which the model is evaluated.
-        device_data: The devices' own samples, if `with_device_data` has loaded them.
-        device_source: The path pattern from which they were read.
-        reporting: The samples that devices hold out to report metrics on, by device id.
-    """
-
-    experiment: Experiment
-    data: Data
-    objective: Objective
-    evaluated: Objective
-    device_data: Arrays = field(default_factory=dict)
-    device_source: str = ""
-    reporting: Mapping[int, Arrays] = field(default_factory=dict)
+    experiment: Experiment  # including all defaults that depend on the data
+    data: Data  # of all devices; without training data if devices hold their own
+    objective: Objective  # over all data; over the test data if the server has no other
+    evaluated: Objective  # over the samples on which the model is evaluated
+    device_data: Arrays = field(default_factory=dict)  # the samples that `with_device_data` loads
+    device_source: str = ""  # the path pattern from which it read them
+    reporting: Mapping[int, Arrays] = field(default_factory=dict)  # held-out samples, by device id
 
     def with_buffers(self, buffers: Vector | None) -> "Loaded":
         """The same run, with objectives that use these buffers; None keeps the initial ones."""
@@ -47,3 +43,48 @@ class Loaded:
         """The sample count of each subset; empty if there are no samples on this machine."""
         sizes = getattr(self.objective, "sizes", ())
         return [int(size) for size in sizes] if self.all_data.train else []
+
+
+class Feature:
+    """The points at which a feature can act, in the order of a run. By default it does nothing."""
+
+    def __init__(self, run: Loaded) -> None:
+        self.run, self.experiment = run, run.experiment
+
+    @staticmethod
+    def warnings(experiment: Experiment) -> Iterable[str]:
+        """The warnings that do not depend on the data."""
+        return ()
+
+    def resolved(self) -> dict[str, Any]:
+        """The fields of the experiment whose defaults depend on the data."""
+        return {}
+
+    def check(self) -> None:
+        """Raise ConfigError if the feature does not work with this data."""
+
+    def check_local_devices(self) -> None:
+        """Raise ConfigError if the devices cannot run on this machine."""
+
+    def describe(self) -> Iterable[str]:
+        """The lines to print before a run."""
+        return ()
+
+    def adapt(self, method: Method) -> Method:
+        """Replace stages of the method."""
+        return method
+
+    def method_warnings(self, method: Method) -> Iterable[str]:
+        return ()
+
+    def configure(self, roster: Roster) -> None:
+        """Set up a new roster."""
+
+    def hooks(
+        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
+    ) -> Iterable[RoundHook]:
+        return ()
+
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        """The keys that the feature adds to summary.json; `samples` are the roster's."""
+        return {}

@@ -52,11 +52,9 @@ def with_device_data(
     """Load the devices' own samples, so that all devices can run on this machine.
 
     Args:
-        prepared: An experiment with `data = "devices"`.
         source: A data source as in the key `data`, with {device} as a placeholder for the ID.
         reporting: The devices that hold out some samples to report metrics on.
-        devices: The devices that have samples (default: all). The updates of any other device are
-            meaningless.
+        devices: The devices that have samples (default: all); other updates are meaningless.
 
     Raises:
         ConfigError: The server has the data itself, or a device's data does not fit the problem.
@@ -84,11 +82,7 @@ def with_device_data(
     if len(samples) == count:
         objective.check_batches(prepared.method.local.minibatches.size)
     prepared = replace(
-        prepared,
-        objective=objective,
-        device_data=arrays,
-        device_source=source,
-        reporting=held_out,
+        prepared, objective=objective, device_data=arrays, device_source=source, reporting=held_out
     )
     prepared.check_features()
     return prepared

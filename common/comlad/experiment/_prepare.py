@@ -21,20 +21,16 @@ from comlad.compression import (
     preserved_structure,
 )
 from comlad.config import error_context, require, unknown
-from comlad.datasets import (
-    without_copies,
-)
+from comlad.datasets import is_on_devices, without_copies
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds
 from comlad.experiment._custom_components import check_custom_components
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features import features_of
-from comlad.experiment._features.device_data import batch_fraction, load_data
+from comlad.experiment._features.device_data import load_data
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import read_start
-from comlad.problems import (
-    Pretrained,
-)
+from comlad.method import Sampling
+from comlad.problems import FiniteSumObjective, Objective, Pretrained
 from comlad.rng import Stream, run_generator
 from comlad.runs import SITE_PREFIX
 from comlad.steps import DependsOnRounds
@@ -52,28 +48,23 @@ def prepare(experiment: Experiment) -> Prepared:
                 experiment = replace(experiment, problem=experiment.problem.pinned())
             problem, data, shown = load_data(experiment)
             objective = problem.objective(shown)
-            experiment = experiment.adapted_to(objective)
+            is_preset = any("sampling.batch_size" in x for x in experiment.filled_in.values())
+            if is_preset and not isinstance(objective, FiniteSumObjective):  # it has no samples
+                experiment = replace(experiment, sampling=Sampling())
             if data.train:
                 objective.check_batches(experiment.sampling.batch_size)
         except MemoryError as error:
             message = f"the data does not fit in memory ({error})"
             raise ConfigError(message, code="unavailable") from error
-    coding, compressor = experiment.coding, experiment.compressor
-    if isinstance(compressor, Identity):
-        compressor = compressor.with_type(coded_dtype(coding, objective.dtype))
-    width = coding.width(objective.dimension)
     with error_context("[downlink]"):
         experiment.downlink.check(objective.dimension, objective.dtype)
     with error_context("[compressor]"):
-        compressor.check(width)
-        if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
-            _check_bytes(compressor, width, coded_dtype(coding, objective.dtype))
-        if isinstance(coding, DecodableCoding):
-            _check_decodable(coding, compressor, width // objective.dimension)
+        compressor = _checked_compressor(experiment, objective)
     with error_context("[sampling]"):
-        share = batch_fraction(experiment, objective)
-    # No error context: these errors name their tables themselves.
-    estimator = experiment.estimator.resolved(_compression_bounds(compressor, width, share))
+        is_unknown = is_on_devices(problem) and experiment.sampling.batch_size is not None
+        share = None if is_unknown else experiment.sampling.share(objective)
+    bounds = _compression_bounds(compressor, experiment.coding.width(objective.dimension), share)
+    estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves
     step = experiment.step
     if isinstance(step, DependsOnRounds):
         with error_context("[step]"):
@@ -85,16 +76,10 @@ def prepare(experiment: Experiment) -> Prepared:
         evaluated = evaluation.objective(problem, distinct, whole, experiment.seed)
     if evaluated is whole:
         evaluation = replace(evaluation, samples="all")
-    experiment = replace(
-        experiment,
-        problem=problem,
-        compressor=compressor,
-        estimator=estimator,
-        step=step,
-        evaluation=evaluation,
-    )
-    for feature in features_of(experiment):
-        experiment = feature.resolve(experiment, objective)
+    resolved: dict[str, Any] = {"compressor": compressor, "estimator": estimator, "step": step}
+    experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
+    for feature in Prepared(experiment, data, objective, evaluated).features:
+        experiment = replace(experiment, **feature.resolved())
     if len(objective.initial_buffers()):
         experiment.check_compatibility(has_buffers=True)
     check_custom_components(experiment, objective)
@@ -117,29 +102,35 @@ def _check_monitored(prepared: Prepared) -> None:
                 raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
 
 
+def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
+    coding, compressor = experiment.coding, experiment.compressor
+    width, dtype = coding.width(objective.dimension), coded_dtype(coding, objective.dtype)
+    if isinstance(compressor, Identity):
+        compressor = compressor.with_type(dtype)
+    compressor.check(width)
+    if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
+        _check_bytes(compressor, width, dtype)
+    # The compatibility table covers the codes that require equality.
+    if isinstance(coding, DecodableCoding) and coding.requires != "equality":
+        _check_linear(compressor, width // objective.dimension)
+    return compressor
+
+
 def _compression_bounds(
     compressor: Compressor, width: int, share: float | None
 ) -> CompressionBounds:
     bounds = compressor if isinstance(compressor, HasErrorBounds) else None
+    stages = chain_stages(compressor)
+    bounded = [stage for stage in stages if isinstance(stage, HasErrorBounds)]
     return CompressionBounds(
         compressor=_kinds(compressor),
         known=bounds is not None,
-        biased=any(_is_biased(stage, width) for stage in chain_stages(compressor)),
+        biased=any(x.delta(width) is None and x.alpha(width) is not None for x in bounded),
         delta=None if bounds is None else bounds.delta(width),
         alpha=None if bounds is None else bounds.alpha(width),
         batch_fraction=share,
-        same_coordinates=(
-            mask_scope(compressor) == "round"
-            or not isinstance(chain_stages(compressor)[0], Sparsifier)
-        ),
+        same_coordinates=mask_scope(compressor) == "round" or not isinstance(stages[0], Sparsifier),
     )
-
-
-def _is_biased(compressor: Compressor, width: int) -> bool:
-    """Return True if the compressor is known to be biased: it has an α but no δ."""
-    if not isinstance(compressor, HasErrorBounds):
-        return False
-    return compressor.delta(width) is None and compressor.alpha(width) is not None
 
 
 def _kinds(compressor: Compressor) -> str:
@@ -166,10 +157,8 @@ def _check_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> No
         raise ConfigError(message, code="mismatch") from error
 
 
-def _check_decodable(coding: DecodableCoding, compressor: Compressor, parts: int) -> None:
+def _check_linear(compressor: Compressor, parts: int) -> None:
     """Raise ConfigError unless a linear code with `parts` real parts survives the compressor."""
-    if coding.requires == "equality":  # covered by the compatibility table
-        return
     is_linear = preserved_structure(compressor) == "linearity"
     hint = 'use identity or random-sparsification with index = "common", both with dtype float64'
     requirement = "must be linear for this gradient code"

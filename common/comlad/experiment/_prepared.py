@@ -6,33 +6,47 @@ from typing import Any, cast
 
 import numpy as np
 
+from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
 from comlad.datasets import describe_data, select_subsets
-from comlad.engine import DeviceGroup, HookState, Roster, RoundHook, ServerState, device_group
-from comlad.estimators import Vector
-from comlad.experiment._build import build_method, secrets_of
-from comlad.experiment._experiment import ExternalAttack
-from comlad.experiment._features import Feature, features_of
+from comlad.engine import (
+    DeviceGroup,
+    Roster,
+    RoundHook,
+    ServerState,
+    byzantine_devices,
+    device_group,
+)
+from comlad.estimators import ESTIMATE, Vector, aggregates_messages
+from comlad.experiment._experiment import Experiment, ExternalAttack
+from comlad.experiment._features import features_of
 from comlad.experiment._features.audits import reassigns_subsets
-from comlad.experiment._features.device_data import can_evaluate
+from comlad.experiment._features.device_data import can_evaluate, secrets_of
 from comlad.experiment._features.weights import sample_counts
-from comlad.experiment._loaded import Loaded
-from comlad.experiment._model_quality import evaluate_model
+from comlad.experiment._loaded import Feature, Loaded, SavedHooks
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
-from comlad.method import Method, ScriptUpdate
+from comlad.method import (
+    Method,
+    RoundAggregator,
+    ScriptUpdate,
+    ServerOptimizer,
+    device_method,
+    downlink_stage,
+    round_aggregator,
+)
 from comlad.network import Fleet
-from comlad.problems import Arrays, ScaledObjective
+from comlad.problems import Arrays, Objective, ScaledObjective
 from comlad.rng import Stream, run_generator
-from comlad.runs import Estimates, Evaluation, Metrics, Totals
+from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 
 class Prepared(Loaded):
     """A loaded experiment that is ready to run."""
 
-    @cached_property
+    @property  # not cached: a reference cycle would keep the data in memory
     def features(self) -> list[Feature]:
-        return features_of(self.experiment)
+        return [feature(self) for feature in features_of(self.experiment)]
 
     # The interface for sessions and simulations.
 
@@ -41,9 +55,9 @@ class Prepared(Loaded):
         size = self.experiment.sampling.batch_size
         # Drop a batch size that covers every subset, unless only the devices know their sizes.
         is_whole = self.data.train and size and size >= max(self.sizes, default=size + 1)
-        method = build_method(self.experiment, self.objective, None if is_whole else size)
+        method = _build_method(self.experiment, self.objective, None if is_whole else size)
         for feature in self.features:
-            method = feature.adapt(self, method)
+            method = feature.adapt(method)
         return method
 
     @property
@@ -67,12 +81,12 @@ class Prepared(Loaded):
 
     @cached_property
     def fleet(self) -> Fleet | None:
-        experiment, everyone = self.experiment, np.arange(self.experiment.devices.count)
-        if (network := experiment.network) is None:
+        experiment, network = self.experiment, self.experiment.network
+        if network is None:
             return None
-        load = experiment.coding.subsets(everyone[:1], everyone).shape[1]
-        gradients = load * (2 if experiment.estimator.uses_last_model else 1)
-        computers = network.computers(len(everyone), experiment.seed)
+        models = 2 if experiment.estimator.uses_last_model else 1
+        gradients = models * experiment.subsets_per_device
+        computers = network.computers(experiment.devices.count, experiment.seed)
         return Fleet(network, computers, experiment.seed, gradients, experiment.local.steps)
 
     def initial_model(self) -> Vector:
@@ -89,38 +103,41 @@ class Prepared(Loaded):
     def roster(self) -> Roster:
         roster = Roster(self.experiment.devices, self.experiment.seed, self.method.aggregator)
         for feature in self.features:
-            feature.configure(self, roster)
+            feature.configure(roster)
         return roster
 
-    def hooks(
-        self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
-    ) -> list[RoundHook]:
-        given = self, self.method, roster, start, saved
+    def hooks(self, roster: Roster, start: ServerState, saved: SavedHooks) -> list[RoundHook]:
+        given = self.method, roster, start, saved
         return [hook for feature in self.features for hook in feature.hooks(*given)]
 
     def device_group(self) -> DeviceGroup:
         experiment, secrets = self.experiment, secrets_of(self.experiment)
         experiment.check_compatibility("inprocess")
-        assert not isinstance(experiment.attack, ExternalAttack)
         self.check_device_data()
-        keys = dict(enumerate(secrets.keys))
-        return device_group(
-            self.method, keys, experiment.attack, experiment.attack_options, secrets
-        )
+        attack, keys = experiment.attack, dict(enumerate(secrets.keys))
+        assert not isinstance(attack, ExternalAttack)
+        return device_group(self.method, keys, attack, experiment.attack_options, secrets)
 
+    @np.errstate(over="ignore", invalid="ignore")
     def evaluate(
         self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
     ) -> Metrics:
         if not can_evaluate(self.experiment.problem):
             return {}
-        return evaluate_model(self.with_buffers(buffers), model, estimates)
+        run = self.with_buffers(buffers)
+        metrics = dict(run.evaluated.evaluate(model))
+        if (trigger := run.experiment.trigger) is not None:
+            metrics["attack_success_rate"] = trigger.success_rate(run.evaluated, model)
+        if self.evaluation.gradients:
+            metrics.update(_gradient_metrics(run, model, estimates))
+        return {name: finite(float(value)) for name, value in metrics.items()}
 
     def summarize(
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
     ) -> dict[str, Any]:
         summary = summarize(self, self.method, state, initial, totals)
         for feature in self.features:
-            summary |= feature.summary(self, samples, totals)
+            summary |= feature.summary(samples, totals)
         return summary
 
     # The data.
@@ -143,11 +160,8 @@ class Prepared(Loaded):
 
     def describe_data(self) -> str | None:
         """Describe the samples and their assignment in one line; None if there are no samples."""
-        coding, all_subsets = self.experiment.coding, np.arange(self.experiment.devices.count)
-        load, tasks = (
-            coding.subsets(all_subsets, all_subsets).shape[1],
-            getattr(coding, "tasks", ""),
-        )
+        load = self.experiment.subsets_per_device
+        tasks = getattr(self.experiment.coding, "tasks", "")
         subsets = "one subset" if load == 1 else f"{load} subsets"
         if self.data.copies:
             holders = "each honest device keeps one subset, and Byzantine devices get random copies"
@@ -160,7 +174,7 @@ class Prepared(Loaded):
 
     def describe_privacy(self) -> list[str]:
         """Describe the guarantees of the run's features and their cost, in a few lines."""
-        return [line for feature in self.features for line in feature.describe(self)]
+        return [line for feature in self.features for line in feature.describe()]
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""
@@ -171,9 +185,68 @@ class Prepared(Loaded):
     def check_features(self) -> None:
         """Raise ConfigError if a feature does not work with the data."""
         for feature in self.features:
-            feature.check(self)
+            feature.check()
 
     def check_device_data(self) -> None:
         """Raise ConfigError if the devices lack the data or the ledgers to run on this machine."""
         for feature in self.features:
-            feature.check_local_devices(self)
+            feature.check_local_devices()
+
+
+def _build_method(experiment: Experiment, objective: Objective, batch_size: int | None) -> Method:
+    """The stages of a round, before the features adapt them."""
+    coding, estimator, seed = experiment.coding, experiment.estimator, experiment.seed
+    device = device_method(
+        objective,
+        coding,
+        experiment.devices.count,
+        estimator=estimator,
+        local=experiment.local,
+        batch_size=batch_size,
+        compressor=experiment.compressor,
+    )
+    optimizer = ServerOptimizer(experiment.step)
+    keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
+    dense = RoundAggregator(
+        experiment.aggregator,
+        device.width,
+        device.dtype,
+        model_dtype=np.dtype(objective.dtype),
+        keeps_aggregate=keeps_aggregate,
+        allows_columns=optimizer.is_plain and not keeps_aggregate,
+        may_overflow=not aggregates_messages(estimator),
+    )
+    compressors = device.possible_compressors
+    aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
+    mask = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
+    is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
+    return Method(
+        local=device.local,
+        estimator=estimator,
+        compressor=device.compressor,
+        downlink=downlink_stage(experiment.downlink, seed, mask),
+        aggregator=aggregator,
+        optimizer=optimizer,
+        seed=seed,
+        robust_buffers=is_robust,
+    )
+
+
+def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -> dict[str, float]:
+    """The norm of the mean gradient, and the mean squared error of the server's estimates.
+
+    If each device keeps one subset and the attackers are fixed, only honest devices' data counts.
+    """
+    experiment, objective, devices = run.experiment, run.objective, run.experiment.devices
+    metrics, subsets = {}, np.arange(devices.count)
+    is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
+    if is_fixed and experiment.subsets_per_device == 1:
+        byzantine = byzantine_devices(devices, experiment.seed)
+        subsets = np.array([device for device in subsets if device not in byzantine])
+        states = {} if estimates is None else estimates.states
+        vectors = [states.get(device, {}).get(ESTIMATE) for device in subsets.tolist()]
+        if estimates is not None and all(vector is not None for vector in vectors):
+            errors = np.array(vectors) - objective.gradients(estimates.model, subsets)
+            metrics["estimate_error"] = float((errors**2).sum(axis=1).mean())
+    mean = objective.gradients(model, subsets).mean(axis=0, dtype=np.float64)
+    return metrics | {"gradient_norm": float(np.sqrt((mean**2).sum()))}

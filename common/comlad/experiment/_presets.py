@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
-from comlad.config import Registry, require
+from comlad.config import Registry, error_context, require
 from comlad.datasets import SampleData
 from comlad.engine import Devices
 from comlad.errors import ConfigError
@@ -187,25 +187,24 @@ PRESETS: Registry[Preset] = Registry(
 )
 
 
-def check_optimizer(preset: Preset, name: str, given: Given) -> None:
-    """Raise ConfigError if the preset requires a local optimizer and there is none."""
+def with_preset(preset: Preset, name: str, given: Given) -> tuple[Table, list[str]]:
+    """The tables with the preset's defaults, and the dotted keys that were added."""
     if preset.needs_optimizer and not given.sends_model_changes:
         example = '{ kind = "adamw", learning_rate = 2e-4 }'
         message = f"{name} requires a local optimizer; set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
+    with error_context("[preset]"):
+        return _fill_in(given.tables, preset.defaults(given))
 
 
-def fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
-    """Add defaults to nested tables; returns the new tables and the dotted keys that were added.
-
-    If the user has chosen a `kind`, the default kind and its parameters are not added.
-    """
+def _fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
+    """Add defaults to nested tables, but no default kind or its parameters if `kind` is set."""
     tables, added = dict(given), list[str]()
     for key, default in defaults.items():
         own = given.get(key, {})
         if isinstance(default, dict) and isinstance(own, Mapping):
             if default and not ("kind" in own and "kind" in default):
-                tables[key], inner = fill_in(own, default)
+                tables[key], inner = _fill_in(own, default)
                 added += [f"{key}.{each}" for each in inner]
         elif key == "compressor" and isinstance(own, Mapping) and "kind" not in own:
             tables[key] = [{**default[0], **own}, *default[1:]]  # own keys go to the sparsifier

@@ -1,23 +1,39 @@
-"""The summary of a run: the contents of summary.json."""
+"""The contents of summary.json, including the diagnosis of a model that has not learned."""
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+import numpy as np
+
 from comlad.coding import DecodableCoding
+from comlad.datasets import listed
 from comlad.engine import ServerState, byzantine_devices
+from comlad.estimators import Vector
 from comlad.experiment._loaded import Loaded
-from comlad.experiment._model_quality import diagnose
 from comlad.experiment._toml_tables import write_experiment
 from comlad.method import Method
+from comlad.problems import PredictingObjective, Pretrained, recalls
 from comlad.runs import (
     FAULTS,
     Metrics,
     Totals,
+    device_staleness,
     metrics_to_json,
     model_sha256,
     overhead,
     staleness_warnings,
-    summarize_staleness,
 )
+
+# The largest gap between accuracy and balanced accuracy that raises no warning.
+_MAX_GAP = 0.1
+# The lowest acceptable balanced accuracy, as a multiple of chance level.
+_ABOVE_CHANCE = 1.1
+# The highest acceptable loss during a run, as a multiple of the initial loss.
+_MAX_PEAK = 3
+# The largest acceptable rebound of the loss, relative to its minimum and to its drop until then.
+_MAX_REBOUND = 0.25
+# The highest attack success rate that raises no warning.
+_MAX_SUCCESS = 0.5
 
 
 def summarize(
@@ -37,7 +53,7 @@ def summarize(
         if totals.evaluated < state.round:  # the run ended between two evaluations
             result["evaluated"] = totals.evaluated
         elif state.round >= experiment.rounds or totals.stopped_early:
-            result |= diagnose(run.with_buffers(state.buffers), state.model, initial, totals)
+            result |= _diagnose(run.with_buffers(state.buffers), state.model, initial, totals)
     if totals.simulated_seconds is not None:
         result["simulated_seconds"] = totals.simulated_seconds
     if method.state.is_stateful:
@@ -50,41 +66,33 @@ def summarize(
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
     result |= _about_devices(method, totals)
     if totals.is_asynchronous:
-        result["staleness"] = summarize_staleness(totals)
+        result["staleness"] = {str(i): device_staleness(totals, i) for i in range(totals.devices)}
     # With redrawn tasks, the other devices compute on a straggler's data.
     is_redrawn = getattr(experiment.coding, "tasks", None) == "redrawn"
     if not is_redrawn and (found := staleness_warnings(totals, experiment.devices)):
         result["warnings"] = [*found, *result.get("warnings", ())]
     if isinstance(experiment.coding, DecodableCoding):
         result["decode_failed"] = totals.decode_failed
-    result |= {
-        "model_sha256": model_sha256(state.model, state.buffers),
-        "bytes": totals.bytes,
-        "devices": totals.device_bytes,
-        "streams": _streams(totals),
-    }
+    result["model_sha256"] = model_sha256(state.model, state.buffers)
+    result |= {"bytes": totals.bytes, "devices": totals.device_bytes, "streams": _streams(totals)}
     if added := overhead(totals.bytes, totals.framing):
         result["overhead"] = added
     faults = [{kind: totals.replies[kind][i] for kind in FAULTS} for i in range(totals.devices)]
     by_device = {str(i): counts for i, counts in enumerate(faults) if any(counts.values())}
-    return result | {
-        "accepted": sum(totals.replies["accepted"]),
-        "faults": {**totals.faults, "by_device": by_device},
-    }
+    result["accepted"] = sum(totals.replies["accepted"])
+    return result | {"faults": {**totals.faults, "by_device": by_device}}
 
 
 def _about_devices(method: Method, totals: Totals) -> dict[str, Any]:
     """The keys about lost states, claims and arithmetic, if they apply."""
-    result: dict[str, Any] = {}
-    if any(totals.recovered) and not method.state.is_recoverable:
-        result["lost_states"] = {str(i): times for i, times in enumerate(totals.recovered) if times}
-    if any(totals.claimed):
-        result["claimed"] = {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim}
-    if totals.sites:
-        result["sites"] = totals.sites
-    if totals.unlike:
-        result["unlike"] = dict(totals.unlike)
-    return result
+    lost = [] if method.state.is_recoverable else totals.recovered
+    keys = {
+        "lost_states": {str(i): times for i, times in enumerate(lost) if times},
+        "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
+        "sites": totals.sites,
+        "unlike": dict(totals.unlike),
+    }
+    return {key: value for key, value in keys.items() if value}
 
 
 def _streams(totals: Totals) -> list[dict[str, Any]]:
@@ -104,3 +112,82 @@ def _state_size(method: Method) -> dict[str, Any]:
         "server": {"vectors": server, "bytes": method.device_count * server * vector},
         "device": {"vectors": device, "bytes": device * vector},
     }
+
+
+def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
+    """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
+    final = totals.metrics
+    start, end = initial.get("loss"), final.get("loss")
+    if start is None or end is None:
+        return {}
+    recall, warnings = _recall(run, model), []
+    if end > start:
+        warnings.append(f"the loss rose from {start:.3g} to {end:.3g}: {_remedies(run)}")
+    elif end == start:
+        warnings.append("the loss has not changed: the model has learned nothing")
+    else:
+        if course := _unsteady_loss(start, end, totals):
+            warnings.append(f"{course}: {_remedies(run)}")
+        if (r2 := final.get("r2")) is not None and r2 <= 0:
+            warnings.append("R² is not above 0: the model is no better than predicting the mean")
+        if recall:
+            warnings += _recall_warnings(run, recall, final)
+    if (rate := final.get("attack_success_rate") or 0) > _MAX_SUCCESS:
+        warnings.append(f"the backdoor's target is predicted for {rate:.0%} of triggered samples")
+    return {key: value for key, value in (("recall", recall), ("warnings", warnings)) if value}
+
+
+def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
+    """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
+    lowest, highest = totals.loss_range or (end, end)
+    if lowest < 0:  # multiples of such a loss mean nothing
+        return ""
+    if highest > _MAX_PEAK * start:
+        return f"the loss exploded from {start:.3g} to {highest:.3g} before it fell to {end:.3g}"
+    if end - lowest > _MAX_REBOUND * max(lowest, start - lowest):
+        return f"the loss fell to {lowest:.3g}, but rose again to {end:.3g}"
+    return ""
+
+
+def _recall(run: Loaded, model: Vector) -> dict[str, float]:
+    """The recall of each class on the held-out samples."""
+    encoding, objective = run.data.encoding, run.evaluated
+    if not (encoding and encoding.classes and isinstance(objective, PredictingObjective)):
+        return {}
+    with np.errstate(over="ignore", invalid="ignore"):
+        outputs = objective.outputs(model, objective.held_out["features"])
+    labels = objective.held_out["labels"]
+    return {} if outputs is None else recalls(outputs, labels, encoding.classes)
+
+
+def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
+    encoding, balanced = run.data.encoding, sum(recall.values()) / len(recall)
+    classes = (encoding and encoding.classes) or ()
+    if (final.get("accuracy") or 0) - balanced > _MAX_GAP:
+        worst = min(recall, key=recall.__getitem__)
+        remedy = 'set [problem] class_weights = "balanced"'
+        if getattr(run.experiment.problem, "class_weights", None):
+            remedy = "add samples, or raise its weight in [problem] class_weights"
+        yield (
+            f"the accuracy mostly reflects the frequent classes; recall is {recall[worst]:.0%} "
+            f"for class {worst}: {remedy}"
+        )
+    elif missed := listed([name for name, share in recall.items() if share == 0]):
+        yield f"recall is 0 for class {missed}"
+    elif balanced < _ABOVE_CHANCE / len(classes):
+        yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
+    if untested := listed([name for name in classes if name not in recall]):
+        yield f"class {untested} has no held-out samples, so the metrics do not cover it"
+
+
+def _remedies(run: Loaded) -> str:
+    experiment, data = run.experiment, run.data
+    remedies, encoding = ["try a smaller learning rate"], data.encoding
+    can_scale = not isinstance(experiment.problem, Pretrained)
+    if can_scale and encoding and encoding.scales is None and data.held_out:
+        features = data.held_out["features"]
+        if features.dtype != np.uint8 and np.abs(features).max() > 1:
+            remedies.append("[problem] standardize = true")
+    if experiment.devices.byzantine_count:
+        remedies.append("a more robust aggregator")
+    return ", or ".join(remedies)

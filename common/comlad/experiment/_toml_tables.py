@@ -5,10 +5,10 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from itertools import groupby
 from pathlib import Path, PurePath
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from comlad.aggregation import AGGREGATORS, Aggregation
 from comlad.attacks import ATTACKS, Attack
@@ -33,7 +33,7 @@ from comlad.engine import AttackOptions, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._presets import PRESETS, Given, check_optimizer, fill_in
+from comlad.experiment._presets import PRESETS, Given, with_preset
 from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -61,8 +61,6 @@ _SETTINGS: dict[str, Any] = {
     "audit": Audit,
     "privacy": Privacy,
 }
-# The tables whose presence turns a feature on.
-_OPTIONAL = ("audit", "privacy")
 _TABLES = (*_SETTINGS, *_COMPONENTS, "network")
 
 
@@ -84,20 +82,12 @@ class _TopLevelKeys:
     start_from: str | None = None
 
 
-@runtime_checkable
-class _HasPaths(Protocol):
-    def resolve_paths(self, directory: PurePath) -> Any: ...
-
-
 def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experiment:
-    """Read an experiment from a TOML file.
+    """Read an experiment from a TOML file; raises ConfigError if it is unreadable or invalid.
 
     Args:
         assignments: `table.key=value` strings from --set, which override the file. Changing a
             `kind` drops the parameters that the new kind lacks.
-
-    Raises:
-        ConfigError: The file cannot be read, or the experiment is invalid.
     """
     directory = path.parent.absolute()
     tables = changed_tables(read_toml(path), assignments, directory)
@@ -115,14 +105,9 @@ def changed_tables(
 
 
 def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None) -> Experiment:
-    """Read an experiment from the tables of a TOML file.
+    """Read an experiment from a parsed TOML file; raises ConfigError if it is invalid.
 
-    Args:
-        tables: The parsed file, as `tomllib.load` returns it.
-        directory: The base of relative paths (default: the current directory).
-
-    Raises:
-        ConfigError: The experiment is invalid.
+    Relative paths start from `directory` (default: the current directory).
     """
     try:
         return _read_experiment(tables, directory)
@@ -176,20 +161,17 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
         "step": STEPS.write(experiment.step),
         "downlink": write_fields(experiment.downlink),
         "evaluation": write_fields(experiment.evaluation),
+        "audit": experiment.audit and write_fields(experiment.audit),
+        "privacy": experiment.privacy and write_fields(experiment.privacy),
+        "network": experiment.network and experiment.network.to_table(),
+        "start_from": experiment.start_from,
     }
-    for name in _OPTIONAL:
-        if (settings := getattr(experiment, name)) is not None:
-            tables[name] = write_fields(settings)
-    if experiment.network is not None:
-        tables["network"] = experiment.network.to_table()
-    if experiment.start_from is not None:
-        tables["start_from"] = experiment.start_from
     if isinstance(experiment.attack, ExternalAttack):
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
         tables["attack"] = ATTACKS.write(experiment.attack)
         tables["attack"] |= write_fields(experiment.attack_options)
-    return tables
+    return {name: value for name, value in tables.items() if value is not None}
 
 
 def read_attack_options(table: Mapping[str, Any]) -> tuple[dict[str, Any], AttackOptions]:
@@ -246,63 +228,42 @@ def code_directories(experiment: Experiment) -> list[Path]:
 
 def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Experiment:
     top_level = {key: value for key, value in given.items() if key not in _TABLES}
-    keys = read_fields(_TopLevelKeys, top_level, _TABLES)
+    values: dict[str, Any] = asdict(keys := read_fields(_TopLevelKeys, top_level, _TABLES))
+    if keys.start_from:
+        path = Path(directory or "", keys.start_from.replace("{seed}", str(keys.seed)))
+        values["start_from"] = str(path.absolute())
     tables = {name: _load_table(name, given[name], directory) for name in _TABLES if name in given}
     tables, filled_in = _with_defaults(tables)
-    devices = _read_settings(tables, "devices")
+    for name in ("devices", "aggregator", "problem", "coding", "estimator", "compressor"):
+        values[name] = _read_table(tables, name)
+    with error_context("[attack]"):
+        values["attack"], values["attack_options"] = _read_attack(tables, values, directory)
+    for name in ("downlink", "sampling", "evaluation", "local", "step"):
+        values[name] = _read_table(tables, name)
+    if "network" in tables:
+        with error_context("[network]"):
+            values["network"] = Network.from_table(tables["network"], directory)
+    values |= {name: _read_table(tables, name) for name in ("audit", "privacy") if name in tables}
+    devices, problem, coding = values["devices"], values["problem"], values["coding"]
     if devices.command is not None:
-        place = Path(directory or "", devices.directory or "").absolute()
-        devices = replace(devices, directory=str(place))
-    with error_context("[aggregator]"):
-        aggregation = Aggregation.from_table(tables.get("aggregator", {}))
-    problem = _read_component(tables, "problem")
-    if directory is not None and isinstance(problem, _HasPaths):
-        problem = problem.resolve_paths(directory)
-    options = AttackOptions()
-    if "attack" in tables and "command" not in tables["attack"]:
-        with error_context("[attack]"):
-            tables["attack"], options = read_attack_options(tables["attack"])
-    coding = _read_component(tables, "coding")
+        path = Path(directory or "", devices.directory or "")
+        values["devices"] = replace(devices, directory=str(path.absolute()))
+    if directory is not None and hasattr(problem, "resolve_paths"):
+        values["problem"] = problem.resolve_paths(directory)
     if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
         filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
-    start_from = keys.start_from and keys.start_from.replace("{seed}", str(keys.seed))
-    return Experiment(
-        name=keys.name,
-        seed=keys.seed,
-        rounds=keys.rounds,
-        devices=devices,
-        problem=problem,
-        coding=coding,
-        estimator=_read_component(tables, "estimator"),
-        compressor=_read_compressor(tables),
-        aggregator=aggregation,
-        attack=_read_attack(tables, devices, aggregation, directory),
-        downlink=_read_settings(tables, "downlink"),
-        sampling=_read_settings(tables, "sampling"),
-        evaluation=_read_settings(tables, "evaluation"),
-        local=_read_settings(tables, "local"),
-        step=_read_component(tables, "step"),
-        start_from=start_from and str(Path(directory or "", start_from).absolute()),
-        attack_options=options,
-        network=_read_network(tables, directory),
-        filled_in=filled_in,
-        **{name: _read_settings(tables, name) for name in _OPTIONAL if name in tables},
-    )
+    return Experiment(**values, filled_in=filled_in)
 
 
 def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, list[str]]]:
     """Apply the preset and the defaults of [audit]; also return the keys that each has set."""
     filled_in = {}
     if "preset" in tables:
-        preset, source = _read_component(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
-        devices, local = (_read_settings(tables, name) for name in ("devices", "local"))
-        given = Given(tables, devices, local, _read_component(tables, "problem"))
-        check_optimizer(preset, source, given)
-        with error_context("[preset]"):
-            tables, filled_in[source] = fill_in(tables, preset.defaults(given))
+        preset, source = _read_table(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
+        given = Given(tables, *(_read_table(tables, x) for x in ("devices", "local", "problem")))
+        tables, filled_in[source] = with_preset(preset, source, given)
     if "audit" in tables:
-        problem = _read_component(tables, "problem")
-        tables, filled_in["[audit]"] = with_audit_defaults(tables, problem)
+        tables, filled_in["[audit]"] = with_audit_defaults(tables, _read_table(tables, "problem"))
     return tables, filled_in
 
 
@@ -367,67 +328,43 @@ def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
         return load_references(table, directory)
 
 
-def _read_settings(tables: Mapping[str, Any], name: str) -> Any:
+def _read_table(tables: Mapping[str, Any], name: str) -> Any:
+    """The settings or the component that a table describes; an absent table counts as empty."""
+    if isinstance(table := tables.get(name, {}), list):
+        return chain_compressors([_read_stage(*each) for each in enumerate(table, 1)])
     with error_context(f"[{name}]"):
-        return read_fields(_SETTINGS[name], tables.get(name, {}), name=name)
-
-
-def _read_network(tables: Mapping[str, Any], directory: PurePath | None) -> Network | None:
-    with error_context("[network]"):
-        return Network.from_table(tables["network"], directory) if "network" in tables else None
-
-
-def _read_component(tables: Mapping[str, Any], name: str) -> Any:
-    registry, default = _COMPONENTS[name]
-    table = ({"kind": default} if default else {}) | tables.get(name, {})
-    with error_context(f"[{name}]"):
+        if name in _SETTINGS:
+            return read_fields(_SETTINGS[name], table, name=name)
+        if name == "aggregator":
+            return Aggregation.from_table(table)
         without_directories(table)  # raises if two plug-in files have the same name
-        return registry.read(table)
+        registry, default = _COMPONENTS[name]
+        return registry.read(({"kind": default} if default else {}) | table)
 
 
-def _read_compressor(tables: Mapping[str, Any]) -> Compressor:
-    stage_tables = tables.get("compressor")
-    if not isinstance(stage_tables, list):
-        compressor: Compressor = _read_component(tables, "compressor")
-        return compressor
-    stages = []
-    for number, table in enumerate(stage_tables, 1):
-        with error_context("[[compressor]]"), error_context(f"stage {number}"):
-            if not isinstance(table, Mapping):
-                raise ConfigError(f"must be a table, but is {table!r}", code="wrong-type")
-            stages.append(COMPRESSORS.read(table))
-    return chain_compressors(stages)
+def _read_stage(number: int, table: object) -> Compressor:
+    with error_context("[[compressor]]"), error_context(f"stage {number}"):
+        if not isinstance(table, Mapping):
+            raise ConfigError(f"must be a table, but is {table!r}", code="wrong-type")
+        return COMPRESSORS.read(table)
 
 
 def _read_attack(
-    tables: Mapping[str, Any],
-    devices: Devices,
-    aggregation: Aggregation,
-    directory: PurePath | None,
-) -> Attack | ExternalAttack | None:
+    tables: Mapping[str, Any], values: Mapping[str, Any], directory: PurePath | None
+) -> tuple[Attack | ExternalAttack | None, AttackOptions]:
+    """Read [attack]; some of its parameters follow from the `values` of the other tables."""
     if "attack" not in tables:
-        return None
-    table = tables["attack"]
-    with error_context("[attack]"):
-        if "command" not in table:
-            if trigger := {k: x for k, x in tables.get("evaluation", {}).items() if k == "trigger"}:
-                table = ATTACKS.with_defaults(table, trigger)
-            table = _with_known_parameters(table, devices, aggregation)
-            return ATTACKS.read(table, _field_names(AttackOptions))
-        attack = read_fields(ExternalAttack, table)
-    program = attack.command[0]
-    if directory is not None and "/" in program:  # otherwise it is looked up on the PATH
-        return replace(attack, command=(str(directory / program), *attack.command[1:]))
-    return attack
-
-
-def _with_known_parameters(
-    table: dict[str, Any], devices: Devices, aggregation: Aggregation
-) -> dict[str, Any]:
-    """Fill in the attack parameters that follow from the rest of the experiment."""
+        return None, AttackOptions()
+    if "command" in tables["attack"]:
+        program, *arguments = read_fields(ExternalAttack, tables["attack"]).command
+        if directory is not None and "/" in program:  # otherwise it is looked up on the PATH
+            program = str(directory / program)
+        return ExternalAttack((program, *arguments)), AttackOptions()
+    table, options = read_attack_options(tables["attack"])
     known = {
-        "f": devices.byzantine_per_round,  # the actual number
-        "tolerate": devices.tolerated_per_round,  # the number that the aggregator assumes
-        "aggregator": aggregation,
+        **{key: x for key, x in tables.get("evaluation", {}).items() if key == "trigger"},
+        "f": values["devices"].byzantine_per_round,  # the actual number
+        "tolerate": values["devices"].tolerated_per_round,  # the number that the aggregator assumes
+        "aggregator": values["aggregator"],
     }
-    return ATTACKS.with_defaults(table, known)
+    return ATTACKS.read(ATTACKS.with_defaults(table, known), _field_names(AttackOptions)), options

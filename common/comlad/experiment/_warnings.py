@@ -4,10 +4,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from comlad.aggregation import (
-    AGGREGATORS,
-    Context,
-)
+from comlad.aggregation import AGGREGATORS, Context
 from comlad.attacks import ATTACKS, ReportsNoEffect
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.datasets import SampleData, weights_by_samples
@@ -26,11 +23,7 @@ def run_warnings(prepared: Prepared) -> list[str]:
         *prepared.data.warnings,
         *encoding_warnings(prepared.experiment.start_from, prepared.data.encoding),
         *_sparsity_warnings(prepared),
-        *(
-            line
-            for each in prepared.features
-            for line in each.run_warnings(prepared, prepared.method)
-        ),
+        *(line for each in prepared.features for line in each.method_warnings(prepared.method)),
     ]
 
 

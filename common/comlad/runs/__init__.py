@@ -18,16 +18,26 @@ from comlad.runs._bytes import (
 )
 from comlad.runs._device_table import device_table
 from comlad.runs._evaluation import Evaluation
-from comlad.runs._findings import AuditRecord, Finding, RollbackRecord, describe_audits
+from comlad.runs._findings import (
+    AuditRecord,
+    Finding,
+    RollbackRecord,
+    describe_audits,
+    model_sha256,
+)
 from comlad.runs._metrics import (
+    SITE_PREFIX,
     Estimates,
     Metrics,
+    SiteEvaluation,
+    SiteReport,
     describe_metrics,
     finite,
     metrics_from_json,
     metrics_to_json,
+    site_metrics,
 )
-from comlad.runs._reader import RunReader, read_summary, reading
+from comlad.runs._reader import RunReader, check_steps, made_no_step, read_summary, reading
 from comlad.runs._records import (
     Participation,
     ReplyMeasures,
@@ -35,10 +45,8 @@ from comlad.runs._records import (
     measure_replies,
     read_participation,
 )
-from comlad.runs._sites import SITE_PREFIX, SiteEvaluation, SiteReport, site_metrics
-from comlad.runs._staleness import staleness_advice, staleness_warnings, summarize_staleness
+from comlad.runs._staleness import device_staleness, staleness_advice, staleness_warnings
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
-from comlad.runs._summary import check_steps, made_no_step, model_sha256
 from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals, summarize_audits
 
 __all__ = [
@@ -73,6 +81,7 @@ __all__ = [
     "check_steps",
     "describe_audits",
     "describe_metrics",
+    "device_staleness",
     "device_table",
     "finite",
     "made_no_step",
@@ -90,5 +99,4 @@ __all__ = [
     "staleness_advice",
     "staleness_warnings",
     "summarize_audits",
-    "summarize_staleness",
 ]

@@ -96,7 +96,8 @@ class ByteCount:
         # By direction, layer and device.
         self._by_device = np.zeros((len(_DIRECTIONS), len(_LAYERS), devices), np.int64)
         # By direction and layer, for each stream of several devices.
-        self._by_stream: dict[_Stream, NDArray[np.int64]] = {}
+        shape = len(_DIRECTIONS), len(_LAYERS)
+        self._by_stream = defaultdict[_Stream, NDArray[np.int64]](lambda: np.zeros(shape, np.int64))
         self._measured: dict[Layer, set[_Stream]] = {layer: set() for layer in _MEASURED}
         self._incomplete: set[Layer] = set()
         # The number of gRPC messages, HTTP/2 frames and IP packets by direction, for `overhead`.
@@ -114,7 +115,7 @@ class ByteCount:
         if slot is not None or len(stream) == 1:
             self._by_device[direction, layer, stream[slot or 0]] += count
         else:
-            self._shared(stream)[direction, layer] += count
+            self._by_stream[stream][direction, layer] += count
 
     def add_message(
         self,
@@ -188,22 +189,18 @@ class ByteCount:
 
     def by_device(self) -> DeviceBytes:
         """The bytes of each device, for the layers at which no devices share a connection."""
-        layers = [
-            layer
-            for layer in self._complete_layers()
-            if layer not in self._measured or max(map(len, self._measured[layer])) == 1
-        ]
+        shared = {x for x in _MEASURED if any(len(stream) > 1 for stream in self._measured[x])}
+        layers = [layer for layer in self._complete_layers() if layer not in shared]
         return _by_name(layers, self._by_device[:, : max(layers) + 1].tolist())
 
     def by_stream(self) -> list[dict[str, Any]]:
         """The bytes that the devices of a stream, or of a network interface, share."""
-        return [
-            {
-                "devices": list(stream),
-                **_by_name([i for i in _LAYERS if self._applies_to(stream, i)], counts.tolist()),
-            }
-            for stream, counts in sorted(self._by_stream.items(), key=itemgetter(0))
-        ]
+        streams = []
+        for stream in sorted(self._by_stream):
+            layers = [layer for layer in _LAYERS if self._applies_to(stream, layer)]
+            counts = _by_name(layers, self._by_stream[stream].tolist())
+            streams.append({"devices": list(stream), **counts})
+        return streams
 
     def framing(self) -> dict[str, dict[str, int]]:
         """The number of gRPC messages, HTTP/2 frames, IP packets and retransmitted bytes."""
@@ -213,31 +210,18 @@ class ByteCount:
 
     def _totals(self) -> NDArray[np.int64]:
         """By direction and layer."""
-        totals: NDArray[np.int64] = self._by_device.sum(axis=2)
-        for counts in self._by_stream.values():
-            totals += counts
-        return totals
+        return sum(self._by_stream.values(), self._by_device.sum(axis=2))
 
     def _complete_layers(self) -> list[Layer]:
-        measured, incomplete = self._measured, self._incomplete
-        return [
-            layer
-            for layer in _LAYERS
-            if layer not in measured or (measured[layer] and layer not in incomplete)
-        ]
+        counted = {layer for layer in _MEASURED if self._measured[layer]} - self._incomplete
+        return [layer for layer in _LAYERS if layer in counted or layer not in _MEASURED]
 
     def _applies_to(self, stream: _Stream, layer: Layer) -> bool:
         """Return True if the devices of a stream or interface can share bytes at this layer."""
         if layer in self._measured:
             return layer in self._complete_layers() and stream in self._measured[layer]
         # Devices that share an interface but no stream do not share messages.
-        measured = self._measured
-        return stream not in measured[Layer.LINK] or stream in measured[Layer.TCP]
-
-    def _shared(self, stream: _Stream) -> NDArray[np.int64]:
-        if stream not in self._by_stream:
-            self._by_stream[stream] = np.zeros((len(Direction), len(Layer)), np.int64)
-        return self._by_stream[stream]
+        return stream not in self._measured[Layer.LINK] or stream in self._measured[Layer.TCP]
 
 
 def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:

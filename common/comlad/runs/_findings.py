@@ -1,11 +1,16 @@
-"""The record of a round's audits: the sampled devices, the failures, and message digests."""
+"""The record of a round's audits: the sampled devices, the failures, and the digests."""
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
 from comlad.config import write_ids
 from comlad.runs._bytes import readable_bytes
+from comlad.steps import blocks
 
 
 class Finding(NamedTuple):
@@ -15,14 +20,13 @@ class Finding(NamedTuple):
         kind: "wrong" if the reply differs from the recomputed one, "earlier" if a lookback found a
             wrong reply, "unanswered" if the device did not send its estimator state, "key" if it
             shares its key with an excluded device.
-        out: True if the device is excluded from the run as a result.
     """
 
     device: int
     round: int
     kind: Literal["wrong", "earlier", "unanswered", "key"]
     reason: str
-    out: bool = True
+    out: bool = True  # the device is excluded from the run as a result
 
     @property
     def description(self) -> str:
@@ -40,21 +44,13 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AuditRecord:
-    """The audits of a round.
+    """The audits of a round."""
 
-    Args:
-        audited: The ids of the devices whose replies were recomputed.
-        findings: The failed audits. After a restart, this includes failures from repeated rounds.
-        state_bytes: The size of the estimator states that devices sent for the audits.
-        model_sha256: The digest of x_t as it was sent.
-        replies_sha256: The digest of each device's reply; empty for a device that sent none.
-    """
-
-    audited: tuple[int, ...]
-    findings: tuple[Finding, ...]
-    state_bytes: int
-    model_sha256: str
-    replies_sha256: tuple[str, ...]
+    audited: tuple[int, ...]  # the devices whose replies were recomputed
+    findings: tuple[Finding, ...]  # after a restart, this includes those of repeated rounds
+    state_bytes: int  # the size of the estimator states that devices sent for the audits
+    model_sha256: str  # of x_t as it was sent
+    replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
 
     def to_json(self) -> dict[str, Any]:
         """The audit keys of a line in rounds.jsonl."""
@@ -81,39 +77,27 @@ class AuditRecord:
 
 
 class RollbackRecord(NamedTuple):
-    """The search for the wrong updates of newly excluded devices, and the resulting rollback.
+    """The search for the wrong updates of newly excluded devices, and the resulting rollback."""
 
-    Args:
-        round: The round that ends with the restored model.
-        devices: The ids of the devices.
-        recomputed: The number of their updates that the server recomputed.
-        found: True if one of these differs from the update that was sent.
-        restored: The round whose starting model was restored; None if the model was clean.
-        discarded: The number of rounds that were removed from the model, and are repeated.
-    """
-
-    round: int
+    round: int  # the round that ends with the restored model
     devices: list[int]
-    recomputed: int
-    found: bool
-    restored: int | None = None
-    discarded: int = 0
+    recomputed: int  # the number of their updates that the server recomputed
+    found: bool  # a recomputed update differs from the one that was sent
+    restored: int | None = None  # the round whose starting model was restored, if any
+    discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
 
     @property
     def sentence(self) -> str:
         """The outcome for logs and reports."""
         devices = f"device{'s' * (len(self.devices) > 1)} {write_ids(self.devices)}"
         if self.restored is None:
-            return (
-                f"no rollback in round {self.round}: the model has no wrong update from {devices}"
-            )
+            outcome = f"the model has no wrong update from {devices}"
+            return f"no rollback in round {self.round}: {outcome}"
         cause = f"which has the first wrong update from {devices}"
         if not self.found:
             cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
-        return (
-            f"rolled back {self.discarded:,} rounds in round {self.round}, to before round "
-            f"{self.restored}, {cause}"
-        )
+        action = f"rolled back {self.discarded:,} rounds in round {self.round}"
+        return f"{action}, to before round {self.restored}, {cause}"
 
 
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
@@ -139,3 +123,12 @@ def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     if left := sorted({each.device for each in findings if each.out} - searched):
         sentences.append(f"the model may contain wrong updates from devices {write_ids(left)}")
     return [text if findings else f"{text}; all were correct", cost, *sentences]
+
+
+def model_sha256(model: NDArray[np.float64], buffers: ArrayLike = ()) -> str:
+    """The SHA-256 of a model and then its buffers as little-endian float64, to compare runs."""
+    digest = hashlib.sha256()
+    for block in blocks(len(model)):
+        digest.update(model[block].astype("<f8", copy=False).data)
+    digest.update(np.asarray(buffers, "<f8").tobytes())
+    return digest.hexdigest()

@@ -1,15 +1,15 @@
 """Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from comlad.config import error_context, read_toml, unreadable
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, RoundError
+from comlad.runs._metrics import site_metrics
 from comlad.runs._records import RoundRecord
-from comlad.runs._sites import site_metrics
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
 
@@ -104,6 +104,19 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
             return dict(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
+
+
+def made_no_step(summary: Mapping[str, Any]) -> bool:
+    """Return True if a run reached its last round but skipped every round."""
+    skipped = summary.get("skipped", {}).get("rounds")
+    return "stopped" not in summary and skipped == summary["rounds"]
+
+
+def check_steps(summary: Mapping[str, Any]) -> None:
+    """Raise RoundError if a run made no step. Studies treat such a run as an ordinary result."""
+    if made_no_step(summary):
+        message = "every round was skipped, so the model is untrained"
+        raise RoundError(f"{message}: {summary['skipped']['last']}", code="too-few-replies")
 
 
 @contextmanager

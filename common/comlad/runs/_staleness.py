@@ -7,13 +7,8 @@ from comlad.engine import Devices
 from comlad.runs._totals import Totals
 
 
-def summarize_staleness(totals: Totals) -> dict[str, dict[str, Any]]:
-    """The key "staleness" of summary.json: each device's replies, share of steps and mean age."""
-    return {str(device): device_staleness(totals, device) for device in range(totals.devices)}
-
-
 def device_staleness(totals: Totals, device: int) -> dict[str, Any]:
-    """One device's entry in `summarize_staleness`."""
+    """A device's replies, its share of the steps, and the mean age of its updates."""
     counted = totals.counted[device]
     return {
         "replies": totals.replies["accepted"][device],

@@ -77,9 +77,9 @@ class RunStatus(NamedTuple):
         cls, totals: Totals, name: str, rounds: int, state: RunState, reason: str
     ) -> "RunStatus":
         """A snapshot of the status of a run with these totals."""
-        out = {
-            each["device"]: Finding(**each).description for each in totals.findings if each["out"]
-        }
+        findings = (Finding(**each) for each in totals.findings)
+        out = {each.device: each.description for each in findings if each.out}
+        rollbacks = (RollbackRecord(**each) for each in totals.rollbacks)
         return cls(
             name=printable(name),
             state=state,
@@ -95,9 +95,7 @@ class RunStatus(NamedTuple):
             faults=totals.faults,
             devices=tuple(_device_status(totals, i, out.get(i, "")) for i in range(totals.devices)),
             audited=totals.audited,
-            rollbacks=tuple(
-                RollbackRecord(**r).sentence for r in totals.rollbacks if r["discarded"]
-            ),
+            rollbacks=tuple(each.sentence for each in rollbacks if each.discarded),
             rounds_per_second=None,
             checkpoint_round=None,
             certificates={},

@@ -2,14 +2,13 @@
 
 import json
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from operator import add
-from typing import Any, TypeVar
+from typing import Any
 
 from comlad.runs._bytes import Bytes, DeviceBytes
-from comlad.runs._metrics import Metrics
+from comlad.runs._metrics import Metrics, SiteReport, site_metrics
 from comlad.runs._records import RoundRecord
-from comlad.runs._sites import SiteReport, site_metrics
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.
@@ -17,8 +16,6 @@ FAULTS = ("missing", "rejected", "stray")
 REPLY_KINDS = ("accepted", *FAULTS)
 
 _DIRECTIONS = ("up", "down")
-
-T = TypeVar("T")
 
 
 class Totals:
@@ -181,27 +178,23 @@ class Totals:
             self.needed_staleness[device] = max(self.needed_staleness[device], *needed)
             self.last_answered[device] = sent
         if record.skipped is None:
-            staleness: list[int | None] = [None] * self.devices
-            self.staleness = staleness
-            for device in record.staleness or accepted:
+            self.staleness = [None] * self.devices
+            for device, rounds in (record.staleness or dict.fromkeys(accepted, 0)).items():
                 self.counted[device] += 1
-                staleness[device] = 0
-            for device, rounds in record.staleness.items():
                 self.staleness_sum[device] += rounds
-                staleness[device] = rounds
+                self.staleness[device] = rounds
 
     def _add_claims(self, record: RoundRecord) -> None:
-        for device, count in record.participation.samples.items():
-            self.claimed[device]["samples"] = count
-        for device, count in record.participation.held_out.items():
-            self.claimed[device]["held_out"] = count
-        for device in record.participation.steps.keys() - record.participation.rejected.keys():
-            claim, steps = self.claimed[device], record.participation.steps[device]
+        part = record.participation
+        for key, counts in (("samples", part.samples), ("held_out", part.held_out)):
+            for device, count in counts.items():
+                self.claimed[device][key] = count
+        for device in part.steps.keys() - part.rejected.keys():
+            claim = self.claimed[device]
             count, mean = claim.get("cut_short", 0) + 1, claim.get("mean_steps", 0.0)
-            claim.update(cut_short=count, mean_steps=mean + (steps - mean) / count)
-        for device, build in record.unlike.items():
-            self.unlike[str(device)] = build
-        self.add_reports(record.round, record.participation.reports, record.sites)
+            claim.update(cut_short=count, mean_steps=mean + (part.steps[device] - mean) / count)
+        self.unlike |= {str(device): build for device, build in record.unlike.items()}
+        self.add_reports(record.round, part.reports, record.sites)
 
     def add_reports(
         self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
@@ -222,8 +215,8 @@ class Totals:
         if not _has_traffic(table["bytes"]):  # no device was connected, so no counter was read
             return
         if _has_traffic(self.bytes):
-            self.bytes = _add_layers(self.bytes, table["bytes"], add)
-            self.device_bytes = _add_layers(self.device_bytes, table["devices"], _add_lists)
+            self.bytes = _add_layers(self.bytes, table["bytes"])
+            self.device_bytes = _add_layers(self.device_bytes, table["devices"])
         else:
             self.bytes, self.device_bytes = table["bytes"], table["devices"]
         for way, counts in table.get("framing", {}).items():
@@ -257,20 +250,16 @@ def _has_traffic(counts: Bytes) -> bool:
     return any(counts["up"].values()) or any(counts["down"].values())
 
 
-def _add_layers(
-    sums: Mapping[str, Mapping[str, T]],
-    counts: Mapping[str, Mapping[str, T]],
-    plus: Callable[[T, T], T],
-) -> dict[str, dict[str, T]]:
-    """Add two sets of byte counts, keeping only the layers that both have."""
+def _add_layers(sums: Mapping[str, Any], counts: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Add two sets of byte counts, totals or lists, keeping only the layers that both have."""
     return {
-        way: {layer: plus(sums[way][layer], new[layer]) for layer in sums[way] if layer in new}
+        way: {layer: _plus(old, new[layer]) for layer, old in sums[way].items() if layer in new}
         for way, new in counts.items()
     }
 
 
-def _add_lists(sums: list[int], counts: list[int]) -> list[int]:
-    return list(map(add, sums, counts))
+def _plus(a: Any, b: Any) -> Any:
+    return list(map(add, a, b)) if isinstance(a, list) else a + b
 
 
 def _add_to(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:

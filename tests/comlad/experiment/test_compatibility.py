@@ -89,9 +89,9 @@ FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
 def triggering(row: Conflict) -> dict[str, Any]:
     settings = SETTINGS[row.a.name].split()
-    if row.requires and row.b.key == "coding":  # the default meets this requirement
+    if row.kind == "required" and row.b.key == "coding":  # the default meets this requirement
         settings.append("coding.load=2")
-    if not row.requires:
+    if row.kind != "required":
         settings += SETTINGS[row.b.name].split()
         settings += _OWN_DATA.split() if _PROTECTED in settings else []
     return with_assignments(BASE, settings)

@@ -4,29 +4,27 @@ To add a feature, subclass `Feature` and list it here. Its work during the round
 (`comlad.method`) or a hook (`comlad.engine.RoundHook`), which the feature installs.
 """
 
+from comlad.datasets import is_on_devices, weights_by_samples
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.audits import Audits
 from comlad.experiment._features.backdoors import Backdoors
-from comlad.experiment._features.base import Feature
 from comlad.experiment._features.device_data import DeviceData
-from comlad.experiment._features.local_training import LocalSteps
+from comlad.experiment._features.local_training import LocalSteps, sends_model_changes
 from comlad.experiment._features.privacy import DifferentialPrivacy
 from comlad.experiment._features.scripts import TrainingScripts
 from comlad.experiment._features.weights import SampleWeights
-
-__all__ = ["Feature", "features_of"]
-
-_FEATURES = (
-    LocalSteps,
-    Audits,
-    DifferentialPrivacy,
-    DeviceData,
-    SampleWeights,
-    TrainingScripts,
-    Backdoors,
-)
+from comlad.experiment._loaded import Feature
 
 
-def features_of(experiment: Experiment) -> list[Feature]:
+def features_of(experiment: Experiment) -> list[type[Feature]]:
     """The features that an experiment uses."""
-    return [feature for cls in _FEATURES if (feature := cls.of(experiment)) is not None]
+    is_used = {
+        LocalSteps: experiment.local.steps > 1 or sends_model_changes(experiment),
+        Audits: experiment.audit is not None,
+        DifferentialPrivacy: experiment.privacy is not None,
+        DeviceData: is_on_devices(experiment.problem),
+        SampleWeights: weights_by_samples(experiment.problem),
+        TrainingScripts: experiment.uses_scripts,
+        Backdoors: experiment.trigger is not None,
+    }
+    return [feature for feature in is_used if is_used[feature]]

@@ -1,17 +1,10 @@
 """Set up [audit]: its defaults, its warnings, the commitments, and the auditor."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Self
+from dataclasses import replace
+from typing import Any, cast
 
-import numpy as np
-
-from comlad.aggregation import (
-    AdaptiveRobustClipping,
-    Clipping,
-    Mean,
-    MeanOfSenders,
-)
+from comlad.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
 from comlad.audit import (
     COMMITMENT_BYTES,
     Audit,
@@ -25,53 +18,41 @@ from comlad.audit import (
 )
 from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
-from comlad.datasets import (
-    weights_by_samples,
-)
-from comlad.engine import HookState, Roster, RoundHook, ServerState
+from comlad.datasets import weights_by_samples
+from comlad.engine import Roster, RoundHook, ServerState
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature, SavedHooks
 from comlad.method import Method
-from comlad.problems import Objective, rounding_bound
+from comlad.problems import rounding_bound
 from comlad.runs import Totals, summarize_audits
 
 
-@dataclass(frozen=True)
 class Audits(Feature):
-    settings: Audit
+    @property
+    def settings(self) -> Audit:
+        return cast("Audit", self.experiment.audit)
 
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return None if experiment.audit is None else cls(experiment.audit)
-
-    def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
+    def resolved(self) -> dict[str, Any]:
+        experiment, settings, devices = self.experiment, self.settings, self.experiment.devices
         with error_context("[audit]"):
-            self.settings.check(experiment.devices.participants)
-            ids, count = list(self.settings.heterogeneous or ()), experiment.devices.count
+            settings.check(devices.participants)
+            ids, count = list(settings.heterogeneous or ()), devices.count
             are_ids = all(0 <= device < count for device in ids)
             require(are_ids, "heterogeneous", ids, f"must be device ids from 0 to {count - 1}")
-        rounding = rounding_bound(objective, experiment.sampling.batch_size)
-        return replace(
-            experiment,
-            audit=self.settings.resolved(
-                experiment.device_state, rounding, experiment.devices.participants
-            ),
-        )
+        rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
+        return {"audit": settings.resolved(experiment.device_state, rounding, devices.participants)}
 
-    def run_warnings(self, run: Loaded, method: Method) -> Iterator[str]:
-        experiment, aggregator = run.experiment, run.experiment.aggregator
-        clips = any(
-            isinstance(each, AdaptiveRobustClipping | Clipping) for each in aggregator.before
-        )
+    def method_warnings(self, method: Method) -> Iterator[str]:
+        experiment, aggregator = self.experiment, self.experiment.aggregator
+        clips = any(isinstance(x, AdaptiveRobustClipping | Clipping) for x in aggregator.before)
         decodes = isinstance(experiment.coding, DecodableCoding)
         if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
             yield (
                 "[audit] with an unclipped mean: one update with a large norm can ruin the model "
                 'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
             )
-        if experiment.keeps_subsets and not (reassigns_subsets(experiment) or run.data.copies):
+        if experiment.keeps_subsets and not (reassigns_subsets(experiment) or self.run.data.copies):
             yield (
                 "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
                 'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
@@ -96,7 +77,7 @@ class Audits(Feature):
                 "failing an audit; list only devices whose hardware differs from the server's"
             )
 
-    def adapt(self, run: Loaded, method: Method) -> Method:
+    def adapt(self, method: Method) -> Method:
         if self.settings.heterogeneous and (risk := arithmetic_risk(method)):
             message = (
                 f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
@@ -106,16 +87,11 @@ class Audits(Feature):
         return replace(method, trailer_bytes=COMMITMENT_BYTES * needs_commitments(method.state))
 
     def hooks(
-        self,
-        run: Loaded,
-        method: Method,
-        roster: Roster,
-        start: ServerState,
-        saved: Mapping[str, HookState],
+        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
     ) -> Iterator[RoundHook]:
-        if reassigns_subsets(run.experiment):  # first, so that the auditor sees the final plan
-            yield Reassignment(roster, run.data.copies, saved.get(Reassignment.name))
-        given: dict[str, Any] = {"rounds": run.experiment.rounds, "start": start}
+        if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
+            yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
+        given: dict[str, Any] = {"rounds": self.experiment.rounds, "start": start}
         auditor = Auditor(self.settings, method, roster, **given, saved=saved.get(Auditor.name))
         yield auditor
         if self.settings.rollback:
@@ -123,10 +99,8 @@ class Audits(Feature):
             if auditor.has_commitments and self.settings.strikes == 1:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
-    def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        everyone = np.arange(totals.devices)
-        load = run.experiment.coding.subsets(everyone[:1], everyone).shape[1]
-        return {"audit": summarize_audits(totals, load)}
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        return {"audit": summarize_audits(totals, self.experiment.subsets_per_device)}
 
 
 def reassigns_subsets(experiment: Experiment) -> bool:

@@ -1,29 +1,23 @@
 """Set up a run with a backdoor trigger, in [attack] or in [evaluation]."""
 
 from collections.abc import Iterator
-from typing import Self
 
 from comlad.config import error_context
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
 from comlad.experiment._features.device_data import can_evaluate
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature
 
 
 class Backdoors(Feature):
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return None if experiment.trigger is None else cls()
-
-    def check(self, run: Loaded) -> None:
-        experiment, trigger = run.experiment, run.experiment.trigger
+    def check(self) -> None:
+        experiment, trigger = self.experiment, self.experiment.trigger
         assert trigger is not None
         if getattr(experiment.attack, "trigger", None) not in (None, trigger):
             message = "[evaluation] trigger differs from [attack] trigger; set only one of them"
             raise ConfigError(message, key="evaluation.trigger", code="conflict")
         with error_context("[evaluation]" if experiment.evaluation.trigger else "[attack]"):
-            size = trigger.size(run.objective)
+            size = trigger.size(self.run.objective)
             if getattr(experiment.problem, "unit_rows", False):
                 message = "a trigger cannot be added to normalized rows; remove problem.unit_rows"
                 raise ConfigError(message, key="trigger", code="conflict")
@@ -32,6 +26,7 @@ class Backdoors(Feature):
                 example = "for a table, set trigger.columns = [0, 1]"
                 raise ConfigError(f"{message}; {example}", key="trigger", code="conflict")
 
-    def warnings(self, experiment: Experiment) -> Iterator[str]:
+    @staticmethod
+    def warnings(experiment: Experiment) -> Iterator[str]:
         if not can_evaluate(experiment.problem):
             yield "the server cannot measure attack_success_rate without data; set problem.test"

@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Self, cast
+from functools import partial
+from typing import cast
 
 import numpy as np
 
@@ -16,23 +17,19 @@ from comlad.datasets import (
     read_test_samples,
     with_test_scales,
 )
+from comlad.engine import Secrets
 from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature
 from comlad.experiment._start import start_tables, with_scales_of
 from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective, Problem
 
 
 class DeviceData(Feature):
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return cls() if is_on_devices(experiment.problem) else None
-
-    def check(self, run: Loaded) -> None:
-        problem = run.experiment.problem
+    def check(self) -> None:
+        problem = self.experiment.problem
         if getattr(type(problem), "load", None) is not SampleData.load:
             message = (
                 f'[problem] {type(problem).__name__} overrides load, which data = "devices" never '
@@ -40,19 +37,19 @@ class DeviceData(Feature):
             )
             raise ConfigError(message, key="problem", code="conflict")
 
-    def check_local_devices(self, run: Loaded) -> None:
-        if not run.device_data:
+    def check_local_devices(self) -> None:
+        if not self.run.device_data:
             message = (
                 "the devices hold their own data, so --data is required; for example, "
                 "--data 'hospital-{device}.csv' reads one file per device id"
             )
             raise ConfigError(message, key="--data", code="missing")
 
-    def adapt(self, run: Loaded, method: Method) -> Method:
-        if not run.reporting:
+    def adapt(self, method: Method) -> Method:
+        if not self.run.reporting:
             return method
-        every = run.experiment.evaluation.every or 1
-        evaluator = HeldOutEvaluator(run.experiment.problem, run.reporting, every)
+        every = self.experiment.evaluation.every or 1
+        evaluator = HeldOutEvaluator(self.experiment.problem, self.run.reporting, every)
         return replace(method, local=replace(method.local, evaluator=evaluator))
 
 
@@ -109,15 +106,12 @@ def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]
     return problem, data, evaluation_data(problem, encoding, test, count)
 
 
-def batch_fraction(experiment: Experiment, objective: Objective) -> float | None:
-    """b/m, the fraction of all samples that is drawn in a round; None if m is unknown."""
-    if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
-        return None
-    return experiment.sampling.share(objective)
+def secrets_of(experiment: Experiment) -> Secrets:
+    """The knowledge that an omniscient attacker has about a run of this experiment."""
+    return Secrets(experiment.seed, experiment.devices, partial(_load_all_data, experiment))
 
 
-def load_all_data(experiment: Experiment) -> Objective:
-    """The objective over all devices' data, as an omniscient attacker needs it."""
+def _load_all_data(experiment: Experiment) -> Objective:
     if is_on_devices(experiment.problem):
         message = (
             'the attack needs the other devices\' data, which [problem] data = "devices" keeps '

@@ -2,21 +2,15 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Self
+from typing import Any
 
-from comlad.aggregation import (
-    AGGREGATORS,
-    MeanOfSenders,
-    NearestNeighborMixing,
-)
+from comlad.aggregation import AGGREGATORS, MeanOfSenders, NearestNeighborMixing
 from comlad.compression import TopK, chain_stages, mask_scope
 from comlad.errors import ConfigError
 from comlad.estimators import Ef14
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature
 from comlad.method import Method
-from comlad.problems import Objective
 from comlad.steps import Sgd
 
 # These drop the outliers of each coordinate. Among sparse vectors, every nonzero is an outlier.
@@ -25,23 +19,20 @@ _USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 
 
 class LocalSteps(Feature):
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return cls() if experiment.local.steps > 1 or _sends_model_changes(experiment) else None
-
-    def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
-        local, step = experiment.local, experiment.step
+    def resolved(self) -> dict[str, Any]:
+        local, step = self.experiment.local, self.experiment.step
         if local.optimizer is not None:
             local.optimizer.load()
-        if _sends_model_changes(experiment) or local.learning_rate:
-            return experiment
+        if sends_model_changes(self.experiment) or local.learning_rate:
+            return {}
         if not isinstance(step, Sgd):
             message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
             raise ConfigError(message, key="local.learning_rate", code="missing")
-        return replace(experiment, local=replace(local, learning_rate=step.learning_rate))
+        return {"local": replace(local, learning_rate=step.learning_rate)}
 
-    def run_warnings(self, run: Loaded, method: Method) -> list[str]:
-        return [*_learning_rate_warnings(run.experiment), *_compression_warnings(run.experiment)]
+    def method_warnings(self, method: Method) -> Iterator[str]:
+        yield from _learning_rate_warnings(self.experiment)
+        yield from _compression_warnings(self.experiment)
 
 
 def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
@@ -69,7 +60,7 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "
             f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
         )
-    if not _sends_model_changes(experiment):
+    if not sends_model_changes(experiment):
         return
     if isinstance(step, Sgd) and step.momentum and (has_mask or is_top_k):
         yield (
@@ -90,7 +81,7 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
         )
 
 
-def _sends_model_changes(experiment: Experiment) -> bool:
+def sends_model_changes(experiment: Experiment) -> bool:
     return experiment.local.optimizer is not None or experiment.uses_scripts
 
 

@@ -1,49 +1,44 @@
 """Set up [privacy]: its checks, its description, and the noisy local update."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any, cast
 
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature
 from comlad.method import Method
 from comlad.privacy import NO_REPORTS, Privacy, check_delta, with_noise
-from comlad.problems import Objective
 from comlad.runs import Totals
 
 
-@dataclass(frozen=True)
 class DifferentialPrivacy(Feature):
-    settings: Privacy
+    @property
+    def settings(self) -> Privacy:
+        return cast("Privacy", self.experiment.privacy)
 
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return None if experiment.privacy is None else cls(experiment.privacy)
+    def resolved(self) -> dict[str, Any]:
+        return {"privacy": self.settings.resolved("simulated")}
 
-    def resolve(self, experiment: Experiment, objective: Objective) -> Experiment:
-        return replace(experiment, privacy=self.settings.resolved("simulated"))
-
-    def check(self, run: Loaded) -> None:
-        self.settings.check_problem(run.experiment.problem)
-        self.settings.check_objective(run.experiment.problem, run.objective)
-        check_delta(self.settings.delta, run.sizes)
-        if run.reporting:
+    def check(self) -> None:
+        self.settings.check_problem(self.experiment.problem)
+        self.settings.check_objective(self.experiment.problem, self.run.objective)
+        check_delta(self.settings.delta, self.run.sizes)
+        if self.run.reporting:
             raise ConfigError(NO_REPORTS, key="--report", code="conflict")
 
-    def check_local_devices(self, run: Loaded) -> None:
+    def check_local_devices(self) -> None:
         self.settings.check_simulated()
 
-    def describe(self, run: Loaded) -> list[str]:
-        rounds, devices = run.experiment.rounds, run.experiment.devices.participants
-        return self.settings.describe(rounds, run.objective.dimension, devices, run.sizes)
+    def describe(self) -> list[str]:
+        rounds, devices = self.experiment.rounds, self.experiment.devices.participants
+        return self.settings.describe(rounds, self.run.objective.dimension, devices, self.run.sizes)
 
-    def warnings(self, experiment: Experiment) -> list[str]:
-        return self.settings.warnings()
+    @staticmethod
+    def warnings(experiment: Experiment) -> list[str]:
+        return cast("Privacy", experiment.privacy).warnings()
 
-    def adapt(self, run: Loaded, method: Method) -> Method:
-        return with_noise(method, self.settings.simulated(run.experiment.rounds))
+    def adapt(self, method: Method) -> Method:
+        return with_noise(method, self.settings.simulated(self.experiment.rounds))
 
-    def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        return {"privacy": self.settings.guarantee(run.experiment.rounds)}
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        return {"privacy": self.settings.guarantee(self.experiment.rounds)}

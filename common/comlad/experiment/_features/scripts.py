@@ -2,46 +2,34 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any
 
 from comlad.aggregation import SAMPLE_COUNT, is_sample_count
 from comlad.compression import Buffer
 from comlad.datasets import weights_by_samples
-from comlad.engine import HookState, Roster, RoundHook, ServerState
+from comlad.engine import Roster, RoundHook, ServerState
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature, SavedHooks
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
-from comlad.problems import External
 
 
 class TrainingScripts(Feature):
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return cls() if isinstance(experiment.problem, External) else None
-
-    def check_local_devices(self, run: Loaded) -> None:
-        if run.experiment.devices.command is None:
+    def check_local_devices(self) -> None:
+        if self.experiment.devices.command is None:
             message = (
                 '[problem] kind = "external" needs a script for each device; set devices.command = '
                 '["python", "train.py"], or start comlad-server and the scripts yourself'
             )
             raise ConfigError(message, key="devices.command", code="missing")
 
-    def adapt(self, run: Loaded, method: Method) -> Method:
-        is_weighted = weights_by_samples(run.experiment.problem)
+    def adapt(self, method: Method) -> Method:
+        is_weighted = weights_by_samples(self.experiment.problem)
         return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
 
     def hooks(
-        self,
-        run: Loaded,
-        method: Method,
-        roster: Roster,
-        start: ServerState,
-        saved: Mapping[str, HookState],
+        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
     ) -> list[RoundHook]:
-        return [_SampleCounts(roster)] if weights_by_samples(run.experiment.problem) else []
+        return [_SampleCounts(roster)] if weights_by_samples(self.experiment.problem) else []
 
 
 class _SampleCounts(RoundHook):

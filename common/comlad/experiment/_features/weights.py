@@ -1,35 +1,28 @@
 """Set up [problem] weights = "samples": updates are weighted by their devices' sample counts."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Self
+from typing import Any
 
-from comlad.datasets import (
-    weights_by_samples,
-)
+from comlad.datasets import weights_by_samples
 from comlad.engine import Roster
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._features.base import Feature
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import Feature, Loaded
 from comlad.runs import Totals
 
 
 class SampleWeights(Feature):
-    @classmethod
-    def of(cls, experiment: Experiment) -> Self | None:
-        return cls() if weights_by_samples(experiment.problem) else None
-
-    def warnings(self, experiment: Experiment) -> Iterator[str]:
+    @staticmethod
+    def warnings(experiment: Experiment) -> Iterator[str]:
         if hasattr(experiment.attack, "aggregator"):
             yield "[attack] is optimized against the unweighted aggregator, so it may be weak here"
 
-    def configure(self, run: Loaded, roster: Roster) -> None:
-        roster.weigh = run.experiment.weighting
-        roster.samples = (
-            sample_counts(run) if run.data.train else {}
-        )  # otherwise devices claim them
+    def configure(self, roster: Roster) -> None:
+        roster.weigh = self.experiment.weighting
+        # Without training data on the server, the devices claim their counts.
+        roster.samples = sample_counts(self.run) if self.run.data.train else {}
 
-    def summary(self, run: Loaded, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        weighting, aggregation = run.experiment.weighting(samples), run.experiment.aggregator
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        weighting, aggregation = self.experiment.weighting(samples), self.experiment.aggregator
         weights = {
             "by_device": {str(device): weight for device, weight in weighting.weights.items()},
             "tolerated": weighting.byzantine(),
