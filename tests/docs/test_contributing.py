@@ -4,8 +4,10 @@ import re
 import shlex
 from pathlib import Path
 
-from cluster import run_comlad
+import pytest
 from docs.site.pages import ROOT
+
+from comlad_lab.cli import main
 
 PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
 
@@ -23,9 +25,15 @@ def test_names_only_existing_targets_modules_and_lists() -> None:
         assert f"\n{name}:" in code, name
 
 
-def test_the_example_runs(tmp_path: Path) -> None:
+def test_the_example_runs(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     (command,) = re.findall(r"^\.venv/bin/comlad (.*)", PAGE.replace("\\\n", ""), re.MULTILINE)
+    monkeypatch.chdir(ROOT)
 
-    done = run_comlad(*shlex.split(command), "--out", tmp_path / "out", cwd=ROOT)
+    main([*shlex.split(command), "--out", str(tmp_path / "out")])
 
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (capfd.readouterr().err, caplog.text) == ("", "")

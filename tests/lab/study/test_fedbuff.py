@@ -90,10 +90,13 @@ def test_a_study_reports_simulated_seconds_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     experiment = {key: value for key, value in BASE.items() if key != "fedbuff"}
+    # Synthetic data, so that the worker process need not import scikit-learn.
+    experiment |= {"problem": {"kind": "linear-regression"}, "step": {"learning_rate": 1e-6}}
     methods = {"wait": {}, "K = 1": {"fedbuff": {"buffer": 1}}, "K = 2": {"fedbuff": {"buffer": 2}}}
     study = {"seeds": 1, "experiment": experiment, "axis": {"method": methods}}
+    study |= {"network": {"loss": 0.1}, "table": {"at": "seconds"}}
 
-    comlad.study(study | {"network": {"loss": 0.1}, "table": {"at": "seconds"}}, out=tmp_path)
+    comlad.study(study, out=tmp_path, jobs=1)
 
     rows = [line.split(",") for line in (tmp_path / "results.csv").read_text().splitlines()]
     seconds, clock = rows[0].index("seconds"), rows[0].index("clock")
