@@ -101,7 +101,15 @@ def test_issues_a_certificate_for_each_role(holder: str, identity: PeerIdentity)
     assert stat.S_IMODE(Path("site").stat().st_mode) == 0o700
 
 
-@pytest.mark.parametrize("algorithm", [f"{CURVE}P-256", f"{CURVE}P-384", "rsa:2048", "rsa:4096"])
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        f"{CURVE}P-256",
+        f"{CURVE}P-384",
+        "rsa:2048",
+        pytest.param("rsa:4096", marks=pytest.mark.long),
+    ],
+)
 def test_grpc_accepts_supported_openssl_keys_on_both_sides(algorithm: str) -> None:
     for site, holder in (("server", "server"), ("site", "0")):
         openssl_request(site, algorithm)
