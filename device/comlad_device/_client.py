@@ -1,8 +1,10 @@
 """The client of a device process: joins a run, replies to its rounds, and reconnects."""
 
+import asyncio
 import logging
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +23,6 @@ from comlad.engine import (
     Assignment,
     AttackOptions,
     DeviceGroup,
-    DeviceHook,
     DeviceStates,
     Secrets,
     StateHistory,
@@ -29,6 +30,7 @@ from comlad.engine import (
 )
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
+from comlad.method import ScriptUpdate
 from comlad.privacy import NoisyGradients
 from comlad.process.congestion import AUTO
 from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
@@ -50,18 +52,15 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
-from comlad_device._budget import within_budget
 from comlad_device._datasets import Datasets
 from comlad_device._final_model import FinalModel
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
+from comlad_device._pacing import Slowdown, within_budget
 from comlad_device._pending_reply import Computed, PendingReply
-from comlad_device._protection import Protection, check_privacy, recorded_run
-from comlad_device._rpc import RoundClosedError, TrainStream, fetch_estimator_state
-from comlad_device._script_client import attach_script
-from comlad_device._slowdown import Slowdown
+from comlad_device._protection import check_privacy, protected_group
+from comlad_device._rpc import RoundClosedError, TrainStream, TransferLog, fetch_estimator_state
 from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
-from comlad_device._transfer_log import TransferLog
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_device.script import ScriptProcess
 
@@ -88,29 +87,16 @@ class _UnknownStateError(Exception):
 class Client:
     """Computes and sends the replies of the devices in one process until the run ends.
 
+    Most arguments are the options of comlad-device, or those of `Connector`.
+
     Args:
-        server: HOST:PORT.
-        devices: The device ids (default: all ids in the certificate).
         attack: The attack of the Byzantine devices; None if all devices are honest.
         secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
             round. Without it, all devices of this process always attack.
-        target: The point at which the attack applies.
-        keys: The directory with the TLS certificates, reread for every connection.
-        connect_timeout_s: The time to wait for an unreachable server (default: forever).
-        code: Directories that contain the experiment's Python files.
-        data: The path pattern of the devices' local data; None if the server sends the data.
-        reports: If true, devices hold out some samples, and report their metrics on them.
-        final: Asks for the final model, which the local update's `evaluator` then receives.
-        keepalive_s: The time between pings on an idle connection.
-        max_outage_s: The time without an answer after which a connection is given up.
         state: The directory that preserves the devices' states across restarts. "auto" uses
             `default_directory()` until the run ends, and only if the devices have an optimizer.
-        ledger: The privacy ledger of the local data. With it, devices join only protected runs.
-        simulates_privacy: If true, the local data may be used in a run with simulated [privacy].
-        datasets: Downloads the dataset; by default, it is not cached on disk.
-        slowdown: Emulates slower hardware.
-        congestion: The TCP congestion control algorithm, as in --congestion.
-        script: The training script that computes the device's updates, if there is one.
+        final: Asks for the final model, which the local update's `evaluator` then receives.
+        script: The training script that computes the device's updates; it gets the final model.
     """
 
     server: str
@@ -140,20 +126,14 @@ class Client:
     _assignment: Assignment | None = None  # a round whose computation has not begun
     _pending: PendingReply = field(default_factory=PendingReply)
     _checkpoints: Collection[int] = ()  # the rounds from which the server can resume
-    _token: bytes = b""  # identifies the current stream
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
-    _protect: Protection = field(default_factory=Protection)
+    _protected: DeviceGroup | None = None  # caches its last reply, which is free to send again
     _history: StateHistory = field(default_factory=StateHistory)
     _files: StateFiles | None = None
     _has_loaded: bool = False  # true once this run's state files were tried
     _committed: CommittedStates | None = None  # only if audits need the devices' states
-    _hooks: Sequence[DeviceHook] = ()
-
-    def use_script(self, script: ScriptProcess) -> None:
-        """Let a training script compute the updates, and give it the final model."""
-        self.script, self.final = script, self.final or FinalModel()
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
@@ -163,32 +143,30 @@ class Client:
             NoServerError: The server could not be reached within `connect_timeout_s`.
             ConfigError: The certificates or state files are unusable, or the ledger refuses.
         """
-        try:
-            with recorded_run(self.ledger):
-                try:
-                    rounds = await self._train_until_over()
-                except NoServerError:
-                    if self.final is None or self.final.rounds is None:
-                        raise
-                    logger.warning("received the final model, but could not confirm it")
-                    rounds = self.final.rounds
-                finally:
-                    await self._pending.discard()  # its computation uses the ledger and the files
+        if self.script is not None:
+            self.final = self.final or FinalModel()
+        with ExitStack() as stack:
+            stack.callback(self._close_files)
+            if self.ledger is not None:
+                stack.callback(self.ledger.settle)
+            try:
+                rounds = await self._train_until_over()
+            except NoServerError:
+                if self.final is None or self.final.rounds is None:
+                    raise
+                logger.warning("received the final model, but could not confirm it")
+                rounds = self.final.rounds
+            finally:
+                await self._pending.discard()  # its computation uses the ledger and the files
+            if self.ledger is not None:
+                self.ledger.finish()
             if self._files is not None and self.state == "auto":
                 self._files.delete()
-            return rounds
-        finally:
-            self._close_files()
+        return rounds
 
     async def _train_until_over(self) -> int:
-        connector = Connector(
-            self.server,
-            self.keys,
-            self.connect_timeout_s,
-            self.keepalive_s,
-            self.congestion,
-            max_outage_s=self.max_outage_s,
-        )
+        times = self.connect_timeout_s, self.keepalive_s, self.max_outage_s
+        connector = Connector(self.server, self.keys, *times, self.congestion)
         while True:
             async with connector.connected() as channel:
                 try:
@@ -211,31 +189,27 @@ class Client:
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
         """Join the run on a new stream, reply to its rounds, and return their number."""
         async with TrainStream(channel) as stream:
-            wants_model = self.final is not None
-            await stream.write(
-                [encode_join(self.devices, self._process_key, wants_model=wants_model)]
-            )
+            join = encode_join(self.devices, self._process_key, wants_model=self.final is not None)
+            await stream.write([join])
             response = parse_response(await stream.read())
             if response.WhichOneof("event") == "finished":  # the run ended without these devices
                 return response.finished.rounds
             if response.WhichOneof("event") != "welcome":
                 reason = "the first message is not a Welcome"
                 raise MessageError(reason, key="event", code="unexpected")
+            stream.token = response.welcome.token
             if self._joined is not None and (offer := Resume.of(response.welcome)):
-                self._token = response.welcome.token
                 await self._resume(stream, connector, self._joined, offer)
             else:
-                self._joined = await self._join(channel, stream, connector, response)
-            return await self._reply_to_rounds(channel, stream, self._joined)
+                self._joined = await self._join(stream, connector, response.welcome)
+            return await self._reply_to_rounds(stream, self._joined)
 
-    async def _reply_to_rounds(
-        self, channel: grpc.aio.Channel, stream: TrainStream, joined: _Joined
-    ) -> int:
+    async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
         """Handle the server's messages until the run is over, and return its number of rounds."""
         decoder, download = joined.decoder, None
         while True:
             if self._assignment is not None:
-                await self._answer(channel, stream, joined.group)
+                await self._answer(stream, joined.group)
             match event := decoder.decode(await stream.read()):
                 case Assignment():  # a Round: the model, and these devices' tasks
                     self._assignment, download = event, None
@@ -250,26 +224,28 @@ class Client:
                 case pb.StateRequest(device_id=device, sha256=digest) if self._committed:
                     state = self._committed.find(device, digest)
                     await stream.write(state_chunks(StateRequest(device, digest), state))
-                case pb.Rejection() as rejection:
-                    self._on_rejection(rejection)
+                case pb.Rejection(round=round, reason=reason, status=status):
+                    fields = {"round": round, "reason": reason}
+                    logger.warning("round %d: %s", round, reason, extra=fields)
+                    if status == Status.ABORTED:
+                        self._history = StateHistory()
+                        raise _UnknownStateError(reason)
                 case pb.FinalModel() if self.final is not None:
-                    run = joined.welcome, joined.group.method.local
-                    report = await self.final.receive(channel, self._token, event, *run)
+                    local = joined.group.method.local
+                    report = await self.final.receive(stream, event, joined.welcome, local)
                     await stream.write([report])
                 case pb.Finished(rounds=count):
                     await stream.wait_closed()  # the server counts the bytes until then
                     return count
             del event  # the next model can reuse this one's memory
 
-    async def _answer(
-        self, channel: grpc.aio.Channel, stream: TrainStream, group: DeviceGroup
-    ) -> None:
+    async def _answer(self, stream: TrainStream, group: DeviceGroup) -> None:
         """Compute and send the reply to the round."""
         assignment = self._assignment
         assert assignment is not None
         group = group.of_slots(assignment.slots)
         try:
-            states = await self._states_before(channel, group, assignment)
+            states = await self._states_before(stream, group, assignment)
         except RoundClosedError:  # an empty reply asks for the next round
             self._pending.start(assignment, Computed)
         else:
@@ -288,43 +264,39 @@ class Client:
         if has_reply or self._assignment is not None:
             resume = Resume(offer.plan_id, has_round=True)
         model_id = None if self._model is None else self._model.id
-        await stream.write(
-            [encode_ready(*joined.claims._replace(model_id=model_id, resume=resume))]
-        )
+        claims = joined.claims._replace(model_id=model_id, resume=resume)
+        await stream.write([encode_ready(*claims)])
         connector.admitted()
         logger.info("reconnected; continuing the unfinished round")
         if has_reply:
             await self._pending.send(stream, offer.offset)
 
-    async def _join(
-        self,
-        channel: grpc.aio.Channel,
-        stream: TrainStream,
-        connector: Connector,
-        response: pb.TrainResponse,
-    ) -> _Joined:
+    async def _join(self, stream: TrainStream, connector: Connector, sent: pb.Welcome) -> _Joined:
         """Read the Welcome, fetch the dataset, and send Ready."""
         await self._pending.discard()
         self._joined = self._assignment = None
         self._history.forget_recovered()
         self._checkpoints = ()
-        welcome = decode_welcome(response.welcome, self.devices, self.code)
+        welcome = decode_welcome(sent, self.devices, self.code)
         simulates, reports = self.simulates_privacy, self.reports
         check_privacy(welcome, self.attack, self.ledger, simulates=simulates, reports=reports)
         # These may change when a run is resumed, but with [privacy] the rounds determine the noise.
         run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
             self._begin(run)
-        self.devices, self._token = welcome.devices, welcome.token
+        self.devices = welcome.devices
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.load()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
         self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
         digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
-        arrays = self._own_data.arrays or await self.datasets.get(channel, welcome.token, digest)
+        if not (arrays := self._own_data.arrays):
+            arrays = await self.datasets.get(stream.channel, stream.token, digest)
         group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
-        group = self._protect(welcome, group, arrays)
-        await attach_script(self.script, welcome, group, self.attack)
+        if self.ledger is not None:
+            group = self._protected or protected_group(welcome, group, arrays, self.ledger)
+            self._protected = group
+        await self._attach_script(welcome, group)
         claims = self._own_data.claims(welcome, arrays)
         self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
         claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
@@ -340,9 +312,8 @@ class Client:
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
             self._own_data.encode(welcome)
-            group = welcome.group(
-                self._own_data.arrays, self.attack, self.secrets, self.attack_options
-            )
+            arrays = self._own_data.arrays
+            group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         if not self._has_loaded:
             self._load_history(welcome)
         if self.reports:
@@ -354,15 +325,31 @@ class Client:
         decoder = RoundDecoder(welcome, dtype, self._model, buffers)
         return _Joined(decoder, group, claims, welcome)
 
+    async def _attach_script(self, welcome: Welcome, group: DeviceGroup) -> None:
+        """Let the script check the server's model, and make it compute the device's updates."""
+        if not isinstance(stage := group.method.local, ScriptUpdate):
+            if self.script is not None:
+                message = 'a training script can only join a run with [problem] kind = "external"'
+                raise ConfigError(message, key="problem.kind", code="conflict")
+            return
+        if self.script is None or len(group.devices) > 1:
+            message = (
+                "each device of this run needs its own training script; pass one --device, and "
+                "append the script's command, as in: -- python train.py"
+            )
+            raise ConfigError(message, key="--device", code="missing")
+        welcome.check_compatibility(self.attack)
+        (device,), (key,) = group.devices, group.keys
+        await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
+        stage.scripts[device] = self.script
+
     def _begin(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
         self._last_welcome, self._history = run, StateHistory()
-        self._own_data = self._arithmetic = self._model = None
-        self._protect = Protection(self.ledger)
+        self._own_data = self._arithmetic = self._model = self._protected = None
         self._close_files()
         commits = run.audited and needs_commitments(run.device_state)
         self._committed = CommittedStates(run.estimator) if commits else None
-        self._hooks = [self._committed] if self._committed else []
 
     def _load_history(self, welcome: Welcome) -> None:
         """Continue from the states that an earlier process has saved for this run."""
@@ -387,7 +374,7 @@ class Client:
         self._files, self._has_loaded = None, False
 
     async def _states_before(
-        self, channel: grpc.aio.Channel, group: DeviceGroup, assignment: Assignment
+        self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
     ) -> DeviceStates:
         """The devices' states before a round. Lost states are fetched from the server."""
         asked = assignment, group.devices, group.method.state
@@ -396,7 +383,7 @@ class Client:
             assert assignment.last_accepted is not None  # only stateful devices can lose a state
             device = group.devices[slot]
             logger.info("device %d: fetching its lost estimator state from the server", device)
-            state = await fetch_estimator_state(channel, self._token, group, assignment, slot)
+            state = await fetch_estimator_state(stream, group, assignment, slot)
             self._history.recover(device, assignment.last_accepted[slot], state)
         return self._history.states_before(*asked)[0] if lost else states
 
@@ -416,8 +403,8 @@ class Client:
         self._history.add(*asked, before, after, checkpoints=self._checkpoints, payloads=payloads)
         if self._files is not None and after:
             self._files.save(self._history)
-        for hook in self._hooks:
-            payloads = hook(group.devices, payloads, before, after)
+        if self._committed:
+            payloads = self._committed(group.devices, payloads, before, after)
         if (evaluator := local.evaluator) is None:
             return Computed(payloads)
         round, model, buffers = assignment.round, assignment.model, assignment.buffers
@@ -425,10 +412,3 @@ class Client:
         metrics = [own.get(device, {}) for device in self.devices]
         report = encode_report(round, metrics) if any(metrics) else b""
         return Computed(payloads, report, declines=bool(local.declined(group.devices)))
-
-    def _on_rejection(self, rejection: pb.Rejection) -> None:
-        round, reason = rejection.round, rejection.reason
-        logger.warning("round %d: %s", round, reason, extra={"round": round, "reason": reason})
-        if rejection.status == Status.ABORTED:
-            self._history = StateHistory()
-            raise _UnknownStateError(reason)

@@ -1,21 +1,26 @@
-"""Diagnose why gRPC cannot connect to a server.
+"""Diagnose why gRPC cannot connect to a server, and warn before a certificate expires.
 
 gRPC reports every failure as the same state. This module repeats its steps one by one: name
 resolution, a TCP connection to each address, the proxy tunnel, and the TLS handshake.
 """
 
+import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import IntEnum, auto
 from functools import partial
+from pathlib import Path
 
-from comlad.config import SERVER_NAME, Keys, split_address
+from comlad.config import EXPIRY_WARNING_S, SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
-from comlad_device._certificate import validity
 from comlad_device._proxy import Proxy
+
+logger = logging.getLogger(__name__)
 
 _TIMEOUT_S = 3.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
@@ -54,6 +59,17 @@ def is_error_page(details: str) -> bool:
     """Return True if the status details show a plain HTTP error instead of a gRPC response."""
     # gRPC reports such a response under varying status codes, so only its text identifies it.
     return "http2 header with status" in details or "Data frame with END_STREAM" in details
+
+
+async def warn_before_expiry(directory: Path) -> None:
+    """Check the certificate once a day until cancelled, rereading it in case it was renewed."""
+    while True:
+        with suppress(ConfigError, ValueError):  # reported when the process connects
+            _, end = _validity(read_keys(directory).certificate)
+            if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
+                message = "%s expires on %s UTC; renew it with comlad keys --sign or --renew"
+                logger.warning(message, directory / "cert.pem", f"{end:%Y-%m-%d %H:%M}")
+        await asyncio.sleep(86400.0)
 
 
 def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failure | None:
@@ -160,7 +176,7 @@ def _server_dates(connect: _Connect) -> str:
     try:
         with connect() as connection, _tls_context(None).wrap_socket(connection) as secure:
             certificate = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
-        return _PERIOD.format(*validity(certificate.encode()))
+        return _PERIOD.format(*_validity(certificate.encode()))
     except (OSError, ValueError):
         return "valid for a different period"
 
@@ -169,13 +185,21 @@ def _explain_own_certificate(keys: Keys | None) -> Failure:
     """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
         return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
-    start, end = validity(keys.certificate)
+    start, end = _validity(keys.certificate)
     return Failure(
         Cause.DATES if datetime.now(UTC) < start else Cause.KEYS,
         f"the server rejected {keys.directory / 'cert.pem'} ({_PERIOD.format(start, end)}; "
         f"{_now()}); check the server's clock, and that this is a device or watcher certificate "
         "from the server's CA",
     )
+
+
+def _validity(pem: bytes) -> tuple[datetime, datetime]:
+    """The start and end of a certificate's validity; raises ValueError if it is malformed."""
+    from cryptography import x509  # slow to import, and unnecessary without TLS
+
+    certificate = x509.load_pem_x509_certificate(pem)
+    return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
 def _now() -> str:

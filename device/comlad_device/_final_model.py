@@ -5,7 +5,6 @@ import logging
 import os
 from pathlib import Path
 
-import grpc.aio
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError
@@ -15,17 +14,11 @@ from comlad.problems import Arrays
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, Welcome, decode_final_model, encode_report
 from comlad_device._datasets import Datasets
+from comlad_device._rpc import TrainStream
 
 logger = logging.getLogger(__name__)
 
-_SAVED_FILES = (
-    "model.npy",
-    "buffers.npy",
-    "model.json",
-    "model.safetensors",
-    "experiment.toml",
-    EXPORTED,
-)
+_SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "experiment.toml"
 
 
 class FinalModel:
@@ -47,17 +40,12 @@ class FinalModel:
             _check_directory(directory)
 
     async def receive(
-        self,
-        channel: grpc.aio.Channel,
-        token: bytes,
-        offer: pb.FinalModel,
-        welcome: Welcome,
-        local: LocalUpdate,
+        self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
     ) -> bytes:
         """Download, save and evaluate the model once, and return the Report that confirms it."""
         if self.rounds != offer.rounds:
             digest = DatasetDigest(offer.size, offer.sha256)
-            arrays = await self._download.get(channel, token, digest)
+            arrays = await self._download.get(stream.channel, stream.token, digest)
             self._report = await asyncio.to_thread(self._use, offer.rounds, arrays, welcome, local)
             self.rounds = offer.rounds
         return self._report
@@ -76,11 +64,9 @@ class FinalModel:
                 directory, welcome.problem, local.objective, model, buffers, description=description
             )
             logger.info("saved the final model in %s", directory)
-        if (evaluator := local.evaluator) is None:
-            return encode_report(rounds, [])
-        return encode_report(
-            rounds, [evaluator.final_metrics(i, model, buffers) for i in welcome.devices]
-        )
+        evaluator, ids = local.evaluator, welcome.devices
+        metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []
+        return encode_report(rounds, metrics)
 
 
 def _check_directory(directory: Path) -> None:
@@ -91,6 +77,6 @@ def _check_directory(directory: Path) -> None:
     except OSError as error:
         message = f"cannot write to the --save directory {directory} ({error})"
         raise ConfigError(message, key="--save", code="unwritable") from error
-    if found := [name for name in _SAVED_FILES if (directory / name).exists()]:
+    if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
         message = f"{directory} already contains {', '.join(found)}; choose a different --save"
         raise ConfigError(message, key="--save", code="exists")

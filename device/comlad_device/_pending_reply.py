@@ -5,7 +5,6 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,8 +14,7 @@ from comlad.compression import Payload
 from comlad.engine import Assignment
 from comlad.errors import MessageError
 from comlad.wire import DECLINED, WORKING, reply_messages
-from comlad_device._rpc import TrainStream
-from comlad_device._transfer_log import TransferLog
+from comlad_device._rpc import TrainStream, TransferLog
 
 _Payloads = Sequence[Payload | None]
 
@@ -58,10 +56,19 @@ class PendingReply:
 
         `may_block` means that the computation may take much longer than the previous one.
         """
-        loop = asyncio.get_running_loop()
-        timed = partial(self._timed, compute, assignment.full_round)
-        if may_block or self._seconds.get(assignment.full_round, math.inf) > _LONG_COMPUTATION_S:
-            payloads = loop.run_in_executor(None, self._in_thread, timed)
+        loop, is_full = asyncio.get_running_loop(), assignment.full_round
+        in_thread = may_block or self._seconds.get(is_full, math.inf) > _LONG_COMPUTATION_S
+
+        def timed() -> Computed:
+            if in_thread:
+                threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
+            started = time.monotonic()
+            result = compute()
+            self._seconds[is_full] = time.monotonic() - started
+            return result
+
+        if in_thread:
+            payloads = loop.run_in_executor(None, timed)
         else:
             payloads = loop.create_future()
             payloads.set_result(timed())
@@ -99,16 +106,6 @@ class PendingReply:
         if self._reply is not None:
             (_, payloads), self._reply = self._reply, None
             await payloads
-
-    def _in_thread(self, compute: Callable[[], Computed]) -> Computed:
-        threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
-        return compute()
-
-    def _timed(self, compute: Callable[[], Computed], is_full: bool) -> Computed:
-        started = time.monotonic()
-        payloads = compute()
-        self._seconds[is_full] = time.monotonic() - started
-        return payloads
 
 
 def _logged(messages: Iterator[bytes], payloads: _Payloads, offset: int) -> Iterator[bytes]:

@@ -6,8 +6,7 @@ join and stay. No refusal may therefore depend on a record's values. The record 
 
 import logging
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -66,34 +65,6 @@ def check_privacy(
         message = f"[privacy] is {SIMULATED}; pass --simulate-privacy to join anyway"
         raise ConfigError(message, key="--simulate-privacy", code="missing")
     logger.warning("privacy: %s", SIMULATED)
-
-
-@contextmanager
-def recorded_run(ledger: Ledger | None) -> Iterator[None]:
-    """Mark the run as finished in the ledger if the block succeeds, and release unused rounds."""
-    if ledger is None:
-        yield
-        return
-    try:
-        yield
-        ledger.finish()
-    finally:
-        ledger.settle()
-
-
-@dataclass
-class Protection:
-    """Protects the devices of one run with the ledger, if there is one."""
-
-    ledger: Ledger | None = None
-    _group: DeviceGroup | None = None  # caches its last reply, which is free to send again
-
-    def __call__(self, welcome: Welcome, group: DeviceGroup, arrays: Arrays) -> DeviceGroup:
-        """Return the group that replies. A protected group is reused after a reconnection."""
-        if self.ledger is None:
-            return group
-        self._group = self._group or protected_group(welcome, group, arrays, self.ledger)
-        return self._group
 
 
 def protected_group(

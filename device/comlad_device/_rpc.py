@@ -1,13 +1,16 @@
-"""A device process's gRPC calls: the training stream and the downloads."""
+"""A device process's gRPC calls: the training stream, the downloads, and their progress."""
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from datetime import timedelta
 from typing import Any, Self
 
 import grpc
 import grpc.aio
 import numpy as np
+from google.protobuf.message_factory import GetMessageClass
 
 from comlad.engine import Assignment, DeviceGroup
 from comlad.errors import MessageError
@@ -15,22 +18,23 @@ from comlad.estimators import StateVectors
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, decode_estimator_state, estimator_state_bound
 from comlad_device._diagnosis import is_error_page
-from comlad_device._transfer_log import TransferLog
 
 logger = logging.getLogger(__name__)
 
 _Call = grpc.aio.StreamStreamCall[bytes, bytes]
-_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 
 # How long to wait for the server's status after a write has failed.
 _STATUS_POLLS, _STATUS_POLL_S = 50, 0.01
+_LOG_INTERVAL_S = 10.0
 
 
 class TrainStream:
     """The Train stream, as a context that raises the server's status if the stream ends."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self._call: _Call = channel.stream_stream(f"/{_SERVICE}/Train")()
+        self.channel, self.token = channel, b""  # the Welcome's token authorizes downloads
+        self._call: _Call = channel.stream_stream(f"/{_SERVICE.full_name}/Train")()
         # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -109,7 +113,7 @@ def fetch_dataset(
 
 
 async def fetch_estimator_state(
-    channel: grpc.aio.Channel, token: bytes, group: DeviceGroup, assignment: Assignment, slot: int
+    stream: TrainStream, group: DeviceGroup, assignment: Assignment, slot: int
 ) -> StateVectors:
     """Recover the estimator state of the device `group.devices[slot]` from the server's copy.
 
@@ -120,12 +124,12 @@ async def fetch_estimator_state(
     """
     estimator, width = group.method.estimator, group.method.width
     request = pb.FetchEstimatorStateRequest(
-        device_id=group.devices[slot], plan_id=assignment.plan_id, token=token
+        device_id=group.devices[slot], plan_id=assignment.plan_id, token=stream.token
     )
     limit = estimator_state_bound(width, estimator.state_size.server)
     size = estimator.state_size.server * width * np.dtype(group.method.dtype).itemsize
     log = TransferLog("downloading the estimator state", size)
-    chunks = _fetch(channel, "FetchEstimatorState", request, limit, log)
+    chunks = _fetch(stream.channel, "FetchEstimatorState", request, limit, log)
     try:
         data = b"".join([chunk async for chunk in chunks if chunk])
     except grpc.aio.AioRpcError as error:
@@ -140,18 +144,46 @@ async def fetch_estimator_state(
 
 
 async def _fetch(
-    channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: TransferLog
+    channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: "TransferLog"
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a streamed response of at most `limit` bytes."""
-    response: Any = (
-        pb.FetchDatasetResponse if method == "FetchDataset" else pb.FetchEstimatorStateResponse
-    )
-    call = channel.unary_stream(
-        f"/{_SERVICE}/{method}", type(request).SerializeToString, response.FromString
-    )
+    response = GetMessageClass(_SERVICE.methods_by_name[method].output_type)
+    path = f"/{_SERVICE.full_name}/{method}"
+    call: Any = channel.unary_stream(path, type(request).SerializeToString, response.FromString)
     size = 0
     async for message in call(request):
         if (size := size + len(chunk := message.chunk)) > limit:
             raise MessageError(f"{method} returned more than {limit} bytes", code="wrong-size")
         log.advance(len(chunk))
         yield chunk
+
+
+class TransferLog:
+    """Logs the amount, rate and time left of a transfer about every 10 s; a short one is silent.
+
+    The transfer has `total` bytes, and continues from the offset `done`.
+    """
+
+    def __init__(
+        self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._action, self._total, self._clock = action, total, clock
+        self._done = self._offset = done
+        self._started = self._logged = clock()
+
+    def advance_to(self, done: int) -> None:
+        """Count all bytes up to the offset `done`."""
+        self.advance(done - self._done)
+
+    def advance(self, size: int) -> None:
+        """Count `size` more bytes, and log a line if one is due."""
+        self._done, now = self._done + size, self._clock()
+        if now - self._logged < _LOG_INTERVAL_S or not self._offset < self._done < self._total:
+            return
+        self._logged, rate = now, (self._done - self._offset) / (now - self._started)
+        # A hostile server can announce a size whose duration overflows a timedelta.
+        left = timedelta(seconds=round(min((self._total - self._done) / rate, 1e9)))
+        fields = {"bytes": self._done, "total_bytes": self._total, "bytes_per_s": round(rate)}
+        text = "%s: %.2f of %.2f MB at %.3f Mbit/s, %s left"
+        amounts = self._done / 1e6, self._total / 1e6, 8 * rate / 1e6
+        logger.info(text, self._action, *amounts, left, extra=fields)

@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -27,10 +28,9 @@ from comlad.process.grpc_settings import add_keepalive_options, check_keepalive,
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
-from comlad_device._certificate import warn_before_expiry
+from comlad_device._diagnosis import warn_before_expiry
 from comlad_device._ledger import open_ledger
-from comlad_device._script_client import start_script, until_script_fails
-from comlad_device._slowdown import Slowdown
+from comlad_device._pacing import Slowdown
 from comlad_device.script import ScriptError, ScriptProcess
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
@@ -152,9 +152,8 @@ def honest_client(options: argparse.Namespace) -> "Client":
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
     if options.keys is None and not devices:
-        raise ConfigError(
-            "--device or COMLAD_DEVICE is required without --keys", key="--device", code="missing"
-        )
+        message = "--device or COMLAD_DEVICE is required without --keys"
+        raise ConfigError(message, key="--device", code="missing")
     identity = PeerIdentity.of_devices(devices) if devices else None
     return Client(
         options.server,
@@ -205,11 +204,12 @@ def run_program(
     skip_collection_at_exit()
     script = client = None
     try:
-        script = start_script(options)
+        if options.command or options.for_parent:
+            variables = {"COMLAD_DEVICE": options.device} if options.device else {}
+            script = ScriptProcess(options.command, variables)
         _fill_in(options, script)
         client = make_client(options)
-        if script is not None:
-            client.use_script(script)
+        client.script = script
         threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
         return_freed_memory()
         keep_freed_memory()
@@ -243,10 +243,8 @@ def _fill_in(options: argparse.Namespace, script: ScriptProcess | None) -> None:
     for source in ({} if script is None else script.join_options(), environment):
         has_security = options.keys or options.insecure  # the two options exclude each other
         for name, value in source.items():
-            is_settled = (
-                has_security if name in ("keys", "insecure") else vars(options)[name] is not None
-            )
-            if value and not is_settled:
+            is_set = vars(options)[name] is not None
+            if value and not (has_security if name in ("keys", "insecure") else is_set):
                 setattr(options, name, Path(value) if name == "keys" else value)
 
 
@@ -261,6 +259,8 @@ def _describe(error: Exception, server: str) -> str:
 
 
 async def _run_until_signal(client: "Client") -> int:
+    """Run the client; raise ScriptError as soon as its script leaves the run."""
+
     def stop(_: object) -> None:
         # Exiting immediately is safe, because a device saves its state before each reply.
         if client.script is not None:
@@ -268,12 +268,16 @@ async def _run_until_signal(client: "Client") -> int:
         os._exit(130)
 
     with exit_in_time(130, stop=stop), handle_signals():
-        warnings = client.keys and asyncio.create_task(warn_before_expiry(client.keys))
+        failure = asyncio.wrap_future(client.script.failure if client.script else Future())
+        tasks: list[asyncio.Future[Any]] = [work := asyncio.create_task(client.run())]
+        if client.keys:
+            tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
         try:
-            work = client.run()
-            return await (
-                work if client.script is None else until_script_fails(client.script, work)
-            )
+            await asyncio.wait([tasks[0], failure], return_when=asyncio.FIRST_COMPLETED)
+            if failure.done():
+                raise ScriptError(failure.result())
+            return work.result()
         finally:
-            if warnings:
-                warnings.cancel()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)

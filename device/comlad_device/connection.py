@@ -10,7 +10,8 @@ import logging
 import math
 import random
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -18,13 +19,19 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from comlad.config import SERVER_NAME, Keys, read_keys
+from comlad.config import SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
-from comlad.process.congestion import AUTO
-from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S, keepalive_options
+from comlad.process.congestion import AUTO, CongestionControl
+from comlad.process.grpc_settings import (
+    KEEPALIVE_S,
+    MAX_OUTAGE_S,
+    RETRANSMISSIONS_S,
+    keepalive_options,
+)
+from comlad.process.tcp import ConnectionIndex, TcpCounter
+from comlad.v1 import training_pb2 as pb
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
 from comlad_device._proxy import proxy_for
-from comlad_device._socket import SocketMonitor
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +55,7 @@ _OPTIONS: list[tuple[str, Any]] = [
 ]
 
 _UNEXPLAINED = Failure(Cause.ROUTE, "the program at this address does not speak gRPC")
+_REPORT = f"/{pb.DESCRIPTOR.services_by_name['TrainingService'].full_name}/ReportRetransmissions"
 
 
 class ServerRefusedError(Exception):
@@ -58,31 +66,28 @@ class NoServerError(Exception):
     """The server could not be reached within the connection timeout."""
 
 
+@dataclass
 class Connector:
     """Opens successive channels to a server. The caller reports the outcome of each one.
 
     Args:
         keys: The directory with the TLS keys; None disables TLS.
         connect_timeout_s: How long to keep trying to connect (default: forever).
-        congestion: The value of --congestion.
     """
 
-    def __init__(
-        self,
-        server: str,
-        keys: Path | None = None,
-        connect_timeout_s: float | None = None,
-        keepalive_s: float = KEEPALIVE_S,
-        congestion: str = AUTO,
-        *,
-        max_outage_s: float = MAX_OUTAGE_S,
-    ) -> None:
-        self._server, self._directory, self._connect_timeout_s = server, keys, connect_timeout_s
-        self._proxy = proxy = proxy_for(server)
-        self._socket = SocketMonitor(proxy.address if proxy else server, congestion)
+    server: str
+    keys: Path | None = None
+    connect_timeout_s: float | None = None
+    keepalive_s: float = KEEPALIVE_S
+    max_outage_s: float = MAX_OUTAGE_S
+    congestion: str = AUTO
+
+    def __post_init__(self) -> None:
+        self._proxy = proxy = proxy_for(self.server)
+        self._socket = _SocketMonitor(proxy.address if proxy else self.server, self.congestion)
         self._options = [
             *_OPTIONS,
-            *keepalive_options(keepalive_s, max_outage_s),
+            *keepalive_options(self.keepalive_s, self.max_outage_s),
             ("grpc.enable_http_proxy", 0) if proxy is None else ("grpc.http_proxy", proxy.url),
         ]
         self._was_admitted = self._is_admitted = False  # at any time; on the current channel
@@ -100,12 +105,12 @@ class Connector:
             NoServerError: The process was not admitted within `connect_timeout_s`.
             ConfigError: The keys cannot be read, or are invalid.
         """
-        limit = self._connect_timeout_s
+        limit = self.connect_timeout_s
         try:
             async with asyncio.timeout(limit and limit - (monotonic() - self._since)):
                 channel = await self._connect()
         except TimeoutError as error:
-            reason = f"no server at {self._server} for {limit:g} seconds: {self._reason}"
+            reason = f"no server at {self.server} for {limit:g} seconds: {self._reason}"
             raise NoServerError(reason) from error
         async with channel, self._socket.watching(channel):
             yield channel
@@ -118,7 +123,7 @@ class Connector:
 
     def limit_wait(self, seconds: float) -> None:
         """Give up on an unreachable server after at most this long from now on."""
-        self._connect_timeout_s = min(self._connect_timeout_s or seconds, seconds)
+        self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
 
     def failed(self, reason: str, kind: object = None) -> None:
         """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
@@ -130,7 +135,7 @@ class Connector:
                 self._pause_s = 0.0
             self._is_admitted, self._since = False, monotonic()
         else:
-            self._log(f"not admitted at {self._server} yet", reason, kind)
+            self._log(f"not admitted at {self.server} yet", reason, kind)
         self._lengthen_pause(_LONGEST_PAUSE_S)
 
     async def _connect(self) -> grpc.aio.Channel:
@@ -138,10 +143,10 @@ class Connector:
         while True:
             await asyncio.sleep(self._pause_s * random.uniform(1, 2))
             try:
-                keys = None if self._directory is None else read_keys(self._directory)
+                keys = None if self.keys is None else read_keys(self.keys)
                 if (channel := await self._attempt(keys)) is not None:
                     return channel
-                failure = await asyncio.to_thread(explain_failure, self._server, keys, self._proxy)
+                failure = await asyncio.to_thread(explain_failure, self.server, keys, self._proxy)
             except ConfigError as error:
                 if not self._was_admitted:
                     raise
@@ -164,7 +169,7 @@ class Connector:
         return channel
 
     def _new_channel(self, keys: Keys | None) -> grpc.aio.Channel:
-        target = f"dns:///{self._server}"  # otherwise, a host named "unix" is parsed as a scheme
+        target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
         if keys is None:
             return grpc.aio.insecure_channel(target, self._options)
         credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
@@ -174,9 +179,9 @@ class Connector:
     def _report(self, failure: Failure) -> None:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
         if failure.cause < Cause.DATES:
-            self._log(f"no server at {self._server} yet", failure.reason)
+            self._log(f"no server at {self.server} yet", failure.reason)
         elif failure.cause is Cause.DATES or self._was_admitted:
-            self._log(f"not admitted at {self._server} yet", f"UNAUTHENTICATED: {failure.reason}")
+            self._log(f"not admitted at {self.server} yet", f"UNAUTHENTICATED: {failure.reason}")
         else:
             raise ServerRefusedError(f"UNAUTHENTICATED: {failure.reason}")
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
@@ -198,3 +203,41 @@ def is_transient(error: grpc.aio.AioRpcError) -> bool:
         grpc.StatusCode.CANCELLED,
         grpc.StatusCode.INTERNAL,  # a proxy has reset the stream
     )
+
+
+class _SocketMonitor:
+    """Tunes the successive TCP connections to the server or its proxy, and reports retransmissions.
+
+    Only this host's kernel knows how much of the uplink was lost, so the server cannot count it.
+    """
+
+    def __init__(self, address: str, congestion: str) -> None:
+        self._address, self._congestion = address, CongestionControl(congestion)
+        self._previous: dict[str, int] = {}  # the report's fields about the previous connection
+
+    @asynccontextmanager
+    async def watching(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
+        tcp = ConnectionIndex().find_by_port(split_address(self._address)[1])
+        if warning := self._congestion.apply(tcp, self._address):
+            logger.warning("%s", warning)
+        if tcp is None:
+            yield
+            return
+        with closing(tcp):
+            reporter = asyncio.create_task(self._report(channel, tcp))
+            try:
+                yield
+            finally:
+                reporter.cancel()
+                self._previous["previous_sent"] = (info := tcp.read()).sent
+                self._previous["previous_acknowledged"] = info.acknowledged
+
+    async def _report(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
+        request, reported = pb.ReportRetransmissionsRequest, pb.ReportRetransmissionsRequest()
+        report: Any = channel.unary_unary(_REPORT, request.SerializeToString)
+        while tcp.is_remote:
+            await asyncio.sleep(RETRANSMISSIONS_S)
+            if (claim := request(bytes=tcp.read().retransmitted, **self._previous)) != reported:
+                with suppress(grpc.aio.AioRpcError):  # the stream fails as well
+                    await report(claim)
+                    reported = claim

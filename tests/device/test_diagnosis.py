@@ -1,5 +1,6 @@
 """Explanations of failed connections."""
 
+import asyncio
 import shutil
 import socket
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ from comlad_deploy.keys._x509 import (
     to_pem,
 )
 from comlad_device import _diagnosis
-from comlad_device._diagnosis import Cause, Failure, explain_failure
+from comlad_device._diagnosis import Cause, Failure, explain_failure, warn_before_expiry
 
 DAY = timedelta(days=1)
 
@@ -138,3 +139,31 @@ def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -
 
 def test_calls_a_malformed_name_unknown() -> None:
     assert explain_failure("a..b:1", None) == Failure(Cause.ROUTE, "unknown host a..b")
+
+
+@pytest.mark.parametrize(("days", "lines"), [(15, 0), (13, 2)])
+def test_warns_every_day_before_its_certificate_expires(
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    days: int,
+    lines: int,
+) -> None:
+    now = datetime.now(UTC)
+    make_keys(tmp_path, 1, days=days, now=now)
+    slept: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds)
+        if len(slept) == 2:
+            raise asyncio.CancelledError
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(warn_before_expiry(tmp_path / "device-0"))
+
+    end = f"{now + timedelta(days=days):%Y-%m-%d %H:%M} UTC"
+    assert len(caplog.messages) == lines
+    assert all(end in line and "device-0/cert.pem" in line for line in caplog.messages)
+    assert slept == [86400.0] * 2

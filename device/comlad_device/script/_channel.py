@@ -45,9 +45,8 @@ class Channel:
     def connect(cls, invitation: str) -> "Channel":
         key, _, address = invitation.partition(" ")
         place = json.loads(address)  # a path, or a host and a port without Unix sockets
-        return cls(
-            Client(place if isinstance(place, str) else tuple(place), authkey=bytes.fromhex(key))
-        )
+        place = place if isinstance(place, str) else tuple(place)
+        return cls(Client(place, authkey=bytes.fromhex(key)))
 
     def send(self, event: str, *vectors: Array, **fields: Any) -> None:
         sizes = [(vector.dtype.name, len(vector)) for vector in vectors]

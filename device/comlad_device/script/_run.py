@@ -6,7 +6,6 @@ import subprocess
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
-from types import TracebackType
 from typing import Any, Self
 
 import numpy as np
@@ -139,7 +138,7 @@ class Run:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         self._close(error)
 
     def _close(self, error: BaseException | None) -> None:
@@ -147,9 +146,8 @@ class Run:
             if self._final_metrics is not None:
                 self._channel.send("reply", metrics=self._final_metrics)
                 return
-            reason = (
-                "left the loop before the run was over (to stop early, set evaluation.patience)"
-            )
+            reason = "left the loop before the run was over"
+            reason += " (to stop early, set evaluation.patience)"
             if error is not None:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
@@ -236,9 +234,8 @@ class Round:
         require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
         count, earlier, self._run._samples = int(samples), self._run._samples, samples
         if earlier not in (None, count):
-            self._warn(
-                f"samples changed from {earlier} to {count}, but only the first count is used"
-            )
+            change = f"samples changed from {earlier} to {count}"
+            self._warn(f"{change}, but only the first count is used")
         return count
 
     def _require_open(self, method: str) -> None:

@@ -1,4 +1,4 @@
-"""The stream of a device that is still writing when the server ends it."""
+"""A stream that the server ends while the device writes, and the progress of long transfers."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from comlad.wire import encode_finished, parse_response
-from comlad_device._rpc import TrainStream
+from comlad_device._rpc import TrainStream, TransferLog
 
 Handler = Callable[[Any, Any], Coroutine[Any, Any, None]]
 
@@ -61,3 +61,20 @@ def test_reads_the_reason_why_the_server_ended_the_stream() -> None:
         asyncio.run(asyncio.wait_for(read(), 20))
 
     assert caught.value.code() == grpc.StatusCode.ABORTED
+
+
+def test_logs_every_ten_seconds_without_counting_the_offset_in_the_rate(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO")
+    log = TransferLog("downloading", 9_000_000, 6_000_000, clock=iter(range(99)).__next__)
+
+    for _ in range(30):
+        log.advance(100_000)
+
+    lines = [vars(record) for record in caplog.records]
+    assert [(line["bytes"], line["bytes_per_s"]) for line in lines] == [
+        (7_000_000, 100_000),
+        (8_000_000, 100_000),
+    ]
+    assert "0:00:20" in caplog.messages[0]

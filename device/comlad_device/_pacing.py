@@ -1,10 +1,13 @@
-"""Stop a device's local steps when its share of [local] budget_s is used up."""
+"""Pace a device's local steps: stop them within [local] budget_s, or emulate slower hardware."""
 
+import random
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from math import ceil
 
+from comlad.config import require
 from comlad.engine import Assignment
 from comlad.method import LocalUpdate
 
@@ -46,3 +49,25 @@ class _TimedSteps:
 
     def __len__(self) -> int:
         return self._count
+
+
+@dataclass(frozen=True, slots=True)
+class Slowdown:
+    """The shortest time for a local step, which varies by up to ± `jitter` of it in each round."""
+
+    step_seconds: float = 0.0
+    jitter: float = 0.0
+
+    def __post_init__(self) -> None:
+        seconds = self.step_seconds
+        require(0 <= seconds < 10**9, "--step-seconds", seconds, "must be at least 0 and finite")
+        require(0 <= self.jitter <= 1, "--step-jitter", self.jitter, "must be between 0 and 1")
+
+    @contextmanager
+    def computing(self, steps: int) -> Iterator[None]:
+        """Sleep after the block until the time for this number of local steps has passed."""
+        factor = 1 + self.jitter * random.uniform(-1, 1)
+        end = time.monotonic() + steps * self.step_seconds * factor
+        yield
+        if (rest := end - time.monotonic()) > 0:
+            time.sleep(rest)
