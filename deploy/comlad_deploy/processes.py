@@ -11,7 +11,7 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,7 +38,6 @@ _GRACE_S = 10.0  # between SIGTERM and SIGKILL
 _LAST_EXIT_S = 3.0
 _PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 _STDERR = 2  # where scripts print, because standard output is reserved for the results
-_ADDRESS = "{address}"  # stands for the server's address in a command until the server listens
 
 Watch = Callable[[dict[str, Any]], None]
 _Process = asyncio.subprocess.Process
@@ -85,18 +84,18 @@ async def run_processes(
     with ExitStack() as stack:
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
-        cluster = _Cluster(network, directory, keys, ScriptFailures(experiment, strict))
+        cluster = _Cluster(directory, watch, network, keys, ScriptFailures(experiment, strict))
         try:
             # If the server refuses to start, `directory` must remain unchanged.
             with TemporaryDirectory(prefix="comlad-") as scratch:
                 file = write_experiment_file(Path(scratch), experiment)
-                watch(await cluster.start_server(file, server_options))
+                port = await cluster.start_server(file, server_options)
             for index, device in enumerate(devices):
-                await cluster.start_device(index, device)
-            await cluster.follow(watch, experiment.rounds)
+                await cluster.start_device(index, device, port)
+            await cluster.follow(experiment.rounds)
         finally:
             await cluster.end()
-        summary = dict(json.loads((directory / "summary.json").read_text("utf-8")))
+        summary = _read_summary(directory)
         if network is not None:
             records = islice(RunReader(directory).read(), cluster.first_round, None)
             summary |= summarize(network.measure(), ids, summary, records)
@@ -119,7 +118,7 @@ def device_processes(experiment: Experiment, per_process: int = 1) -> tuple[_Gro
     return experiment.network.split(honest), experiment.network.split(byzantine)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, eq=False)
 class _DeviceCommand:
     """A device process to start. `program` is empty for an external `[attack] command`."""
 
@@ -133,24 +132,22 @@ class _DeviceCommand:
         return f"device{'s' if len(self.ids) > 1 else ''} {write_ids(self.ids)}"
 
 
+@dataclass
 class _Cluster:
     """The processes of a run."""
 
-    def __init__(
-        self, network: Emulator | None, directory: Path, keys: Path | None, failures: ScriptFailures
-    ) -> None:
-        self._network, self._directory, self._keys = network, directory, keys
-        self._failures, self._scripts = failures, list[int]()  # the id of each script's process
-        self._server: _Process | None = None
-        self._server_exit: asyncio.Task[str | None]
-        self._port = ""
-        self._devices: list[_Process] = []
-        self._exits: list[asyncio.Task[str | None]] = []
-        self._has_started = False
-        self.first_round = 0
+    _directory: Path
+    _watch: Watch
+    _network: Emulator | None
+    _keys: Path | None
+    _failures: ScriptFailures
+    first_round: int = 0
+    _has_started: bool = False
+    _processes: list[_Process] = field(default_factory=list)  # the server, then the devices
+    _exits: dict[_DeviceCommand, asyncio.Task[str | None]] = field(default_factory=dict)
 
-    async def start_server(self, experiment: Path, options: Sequence[str]) -> dict[str, Any]:
-        """Start the server on a free port, and return its "listening" event."""
+    async def start_server(self, experiment: Path, options: Sequence[str]) -> str:
+        """Start the server on a free port, and return the port."""
         command = server_command(experiment, self._directory, options)
         if self._keys or self._network:
             command += _security(self._keys)
@@ -160,21 +157,19 @@ class _Cluster:
             # The namespaces are private, so all link traffic is ours.
             command += ["--listen", "0.0.0.0:0", "--count-link"]
             command = self._network.on_server(command)
-        self._server = await _start(command, asyncio.subprocess.PIPE)
-        failure = _failure("the server", "comlad-server", self._server)
-        self._server_exit = asyncio.ensure_future(failure)
-        event = await _next_event(self._server)
-        if event is None:
+        self._processes.append(server := await _start(command, asyncio.subprocess.PIPE))
+        self._server_exit = asyncio.create_task(_failure("the server", "comlad-server", server))
+        if (event := await _next_event(server)) is None:
             await self._check_server()
             raise ProcessError("the server exited before the run started")
-        self._port = event["address"].rpartition(":")[2]
-        return event
+        self._watch(event)
+        return str(event["address"].rpartition(":")[2])
 
-    async def start_device(self, index: int, device: _DeviceCommand) -> None:
+    async def start_device(self, index: int, device: _DeviceCommand, port: str) -> None:
         """Start a device process on the network's link `index`."""
         host = "127.0.0.1" if self._network is None else self._network.server_host(index)
-        address = f"{host}:{self._port}"
-        command = [address if word == _ADDRESS else word for word in device.arguments]
+        address = f"{host}:{port}"
+        command = [*device.arguments, *(["--server", address] if device.program else [])]
         if self._network is not None:
             command = self._network.on_device(index, command)
         variables = {"COMLAD_SERVER": address, "no_grpc_proxy": host}  # the server is local
@@ -187,7 +182,6 @@ class _Cluster:
             command += ["--", *(device.script.command or ())]
             variables |= script_environment(device.script, *device.ids)
             output, directory = _STDERR, device.script.directory
-            self._scripts += device.ids
         try:
             process = await _start(command, output, directory, **variables)
         except OSError as error:
@@ -196,15 +190,14 @@ class _Cluster:
                 raise ProcessError(f"{reason}; increase ulimit -n or --per-process") from error
             reason = f"cannot start [attack] command {command!r} ({error})"
             raise ConfigError(reason, key="attack.command", code="unavailable") from error
-        self._devices.append(process)
-        self._exits.append(asyncio.ensure_future(self._device_failure(device, process)))
+        self._processes.append(process)
+        self._exits[device] = asyncio.create_task(self._device_failure(device, process))
 
-    async def follow(self, watch: Watch, rounds: int) -> None:
-        """Pass the server's events to `watch` until the run ends or a process fails."""
-        assert self._server is not None
+    async def follow(self, rounds: int) -> None:
+        """Pass on the server's events until the run ends or a process fails."""
         summary = self._directory / "summary.json"
-        events = asyncio.ensure_future(self._pass_events(self._server, watch, rounds))
-        failure = asyncio.ensure_future(self._first_failure())
+        events = asyncio.create_task(self._pass_events(rounds))
+        failure = asyncio.create_task(self._first_failure())
         try:
             while not (events.done() or failure.done()):
                 await asyncio.wait({events, failure}, timeout=1, return_when="FIRST_COMPLETED")
@@ -215,12 +208,11 @@ class _Cluster:
             if not events.done() and not summary.exists() and (reason := failure.result()):
                 raise ProcessError(reason)
             await events
-            if summary.exists() and made_no_step(json.loads(summary.read_text("utf-8"))):
+            if summary.exists() and made_no_step(_read_summary(self._directory)):
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
-            if self._scripts:
-                await self._wait_for_scripts(json.loads(summary.read_text("utf-8")))
+            await self._wait_for_scripts()
             await asyncio.wait([failure], timeout=_LAST_EXIT_S)
             if failure.done() and (reason := failure.result()):
                 raise ProcessError(reason)
@@ -228,10 +220,12 @@ class _Cluster:
             events.cancel()
             failure.cancel()
 
-    async def _wait_for_scripts(self, summary: dict[str, Any]) -> None:
+    async def _wait_for_scripts(self) -> None:
         """Give the scripts that have confirmed the final model any time to save it."""
-        for device, process_exit in zip(self._scripts, self._exits, strict=False):
-            if device in summary.get("final_model", {}).get("received", ()):
+        received = _read_summary(self._directory).get("final_model", {}).get("received", ())
+        scripts = {each.ids[0]: task for each, task in self._exits.items() if each.script}
+        for device, process_exit in scripts.items():
+            if device in received:
                 await asyncio.wait([process_exit])
             elif not process_exit.done():
                 fix = "if its script needs more time, increase devices.final_wait_s"
@@ -239,22 +233,20 @@ class _Cluster:
 
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""
-        server = [] if self._server is None else [self._server]
         try:
-            await _end(server)
-            await _end(self._devices)
+            await _end(self._processes[:1])
+            await _end(self._processes[1:])
         except asyncio.CancelledError:
-            await _end([*server, *self._devices], signal.SIGKILL)
+            await _end(self._processes, signal.SIGKILL)
             raise
 
     async def _check_server(self) -> None:
         """Wait until the server has exited; raise ProcessError if it failed."""
-        assert self._server is not None
         if (reason := await self._server_exit) is not None:
-            raise ProcessError(reason, max(self._server.returncode or 1, 1))
+            raise ProcessError(reason, max(self._processes[0].returncode or 1, 1))
 
-    async def _pass_events(self, server: _Process, watch: Watch, rounds: int) -> None:
-        while (event := await _next_event(server)) is not None:
+    async def _pass_events(self, rounds: int) -> None:
+        while (event := await _next_event(self._processes[0])) is not None:
             match event:
                 case {"event": "waiting", "devices": [first, *others]}:
                     more = f" and {len(others)} more" if others else ""
@@ -271,11 +263,11 @@ class _Cluster:
                 case {"event": "resumed", "round": round}:
                     self._has_started = round >= rounds  # a finished run has no "started" event
                     self.first_round = round
-            watch(event)
+            self._watch(event)
 
     async def _first_failure(self) -> str | None:
         """Wait for the first device failure and return its reason; None if all exit normally."""
-        for process_exit in asyncio.as_completed(self._exits):
+        for process_exit in asyncio.as_completed(self._exits.values()):
             if (reason := await process_exit) is not None:
                 return reason
         return None
@@ -297,6 +289,10 @@ class _Cluster:
         if excluded.issuperset(device.ids):
             return None
         return reason or f"{device.name} exited before the run started"
+
+
+def _read_summary(directory: Path) -> dict[str, Any]:
+    return dict(json.loads((directory / "summary.json").read_text("utf-8")))
 
 
 async def _end_orphans(process: _Process) -> None:
@@ -396,7 +392,7 @@ def _device(
             options = [*options, f"--step-seconds={seconds * fleet.gradients}"]
             options.append(f"--step-jitter={jitter}")
     module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
-    command = device_command(module, _ADDRESS, ["--device", write_ids(ids), *options])
+    command = _program(module, "--device", write_ids(ids), *options)
     devices = prepared.experiment.devices
     return _DeviceCommand(ids, command, program, devices if devices.command else None)
 
@@ -430,11 +426,7 @@ async def _next_event(server: _Process) -> dict[str, Any] | None:
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
     """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
-    running = {
-        asyncio.ensure_future(process.wait()): process
-        for process in processes
-        if process.returncode is None
-    }
+    running = {asyncio.create_task(p.wait()): p for p in processes if p.returncode is None}
     for process in running.values():
         _signal(process, first)
     if running:

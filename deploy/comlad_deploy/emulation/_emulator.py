@@ -104,16 +104,14 @@ def emulate(
     check_requirements()
     with ExitStack() as stack:
         middle = stack.enter_context(create_namespace())
-        server, *devices = (
-            stack.enter_context(create_namespace(middle)) for _ in range(len(ids) + 1)
-        )
+        server = stack.enter_context(create_namespace(middle))
+        devices = [stack.enter_context(create_namespace(middle)) for _ in ids]
         _connect(middle, server, devices, network.congestion, lock_congestion)
         ours, theirs = Pipe()
         with theirs:
             relay = command_in(middle, [sys.executable, "-P", "-m", f"{__package__}._relay"])
-            stack.enter_context(
-                subprocess.Popen(relay, stdin=theirs.fileno(), start_new_session=True)
-            )
+            process = subprocess.Popen(relay, stdin=theirs.fileno(), start_new_session=True)
+            stack.enter_context(process)
         emulator = Emulator(server, tuple(devices), stack.enter_context(ours))
         emulator._call(links, network.server_link(), seed)
         yield emulator

@@ -1,14 +1,12 @@
-"""Run `comlad keys`, and handle certificate signing requests (PKCS#10).
+"""Handle certificate signing requests (PKCS#10).
 
 A host creates a key and a request, the operator signs it, and the host installs the certificate.
 A request is untrusted, so only its public key is used. Each key is signed for only one identity,
 which ensures that revoking an identity revokes every certificate of its key.
 """
 
-import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -18,59 +16,12 @@ from comlad.config import SERVER, WATCHER, Keys, PeerIdentity, parse_ids, requir
 from comlad.errors import ConfigError, ErrorCode
 from comlad.runs import reading
 from comlad_deploy.files import write_key_file, writing
-from comlad_deploy.keys import _issue, _revocation, _x509
-from comlad_deploy.keys._issue import open_authority
-from comlad_deploy.keys._revocation import issued, load_revocations, valid
-from comlad_deploy.keys._x509 import fingerprint, identity_of, load_authority, load_key, to_pem
+from comlad_deploy.keys import _x509
+from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
+from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
 from comlad_server.certificates import check_dates
 
 _CURVES = ("secp256r1", "secp384r1")
-# The options that each action accepts.
-_ACTIONS = {
-    "sign": ("for", "days", "replace", "fingerprint"),
-    "install": ("fingerprint",),
-    "devices": ("groups", "days", "renew", "revoke"),
-} | dict.fromkeys(("init", "request", "list", "revoke"), ())
-
-
-def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
-    """Run the action that the options select, and describe the result."""
-    given = {k: v for k, v in options.items() if v is not None and v is not False and v != []}
-    if (action := next((name for name in _ACTIONS if name in given), None)) is None:
-        raise ConfigError(f"pass one of --{', --'.join(_ACTIONS)}", key="--devices", code="missing")
-    for name in sorted(given.keys() - {action, *_ACTIONS[action]}):
-        key = "--" + name.replace("groups", "group")
-        raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
-    now, keys, shown, expected = datetime.now(UTC), [], [], given.get("fingerprint")
-    with writing(directory, "DIR"):
-        if action == "request":
-            key, file = create_request(directory), str(directory / "request.csr")
-            text = f"key fingerprint: {key}\nSend only {file} to the operator."
-            return json.dumps({"request": file, "fingerprint": key}) if as_json else text
-        if "revoke" in given:
-            _revocation.revoke_keys(directory, given.pop("revoke"))
-        if action == "devices":
-            keys = _issue.make_keys(directory, **given)
-        elif action == "install":
-            shown = [install_certificate(directory, given["install"], expected)]
-        elif action == "sign":
-            shown = [sign_request(directory, given.pop("sign"), given.pop("for", ""), **given)]
-        elif action != "revoke":
-            ca = open_authority(directory, now) if action == "init" else load_authority(directory)
-            shown = valid(issued(directory), load_revocations(directory, ca, now).dates)
-        revoked = [] if action == "install" else _revocation.list_revoked_keys(directory)
-    key = fingerprint(_x509.load_certificate(directory / "ca.pem").public_key())
-    lines, entries = [f"CA fingerprint: {key}"] * (action not in ("devices", "revoke")), []
-    for each in sorted(shown, key=lambda each: identity_of(each).uri):
-        who, end, own = identity_of(each), each.not_valid_after_utc, fingerprint(each.public_key())
-        lines.append(f"{who}: valid until {end:%Y-%m-%d}, key fingerprint {own}")
-        entries.append({"name": who.uri, "until": end.isoformat(), "fingerprint": own})
-    if action == "sign":
-        lines.append(f"Send {options['sign'].with_suffix('.crt')} to the host for --install.")
-    if as_json:
-        document = _issue.as_document(directory, keys, revoked)
-        return json.dumps(document | {"ca_fingerprint": key, "certificates": entries}, indent=2)
-    return "\n".join([*lines, _issue.describe_keys(directory, keys, revoked)]).strip()
 
 
 def create_request(directory: Path) -> str:
@@ -79,7 +30,7 @@ def create_request(directory: Path) -> str:
         raise _refused(directory, "contains a CA; use a separate directory", "--request", "exists")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (file := directory / "key.pem").exists():
-        write_key_file(file, to_pem(ec.generate_private_key(ec.SECP256R1())), 0o600)
+        write_key_file(file, to_pem(_x509.new_key()), 0o600)
     subject, key = x509.Name.from_rfc4514_string("CN=comlad"), load_key(file)
     request = x509.CertificateSigningRequestBuilder(subject).sign(key, hashes.SHA256())
     write_key_file(directory / "request.csr", to_pem(request))
@@ -103,7 +54,7 @@ def sign_request(
     _check_fingerprint(f"the key in {file}", _x509.fingerprint(key), fingerprint)
     if (out := file.with_suffix(".crt")).exists() and b"PRIVATE KEY" in out.read_bytes():
         raise _refused(out, "contains a private key; rename the request", "--sign", "exists")
-    revoked = load_revocations(directory, load_authority(directory), now).dates
+    revoked = revocations(directory, now)
     known = list(issued(directory))
     for earlier in (each for each in known if each.public_key() == key):
         if (is_revoked := earlier.serial_number in revoked) or identity_of(earlier) != identity:
@@ -119,10 +70,10 @@ def sign_request(
     # Record it first: a certificate that the CA does not know cannot be revoked.
     (signed := directory / "signed").mkdir(mode=0o700, exist_ok=True)
     write_key_file(signed / f"{certificate.serial_number:x}.pem", to_pem(certificate))
-    load_revocations(directory, authority, now, [each.serial_number for each in rivals if replace])
-    revocations = (directory / "crl.pem").read_bytes() if identity == SERVER else b""
+    revocations(directory, now, [each.serial_number for each in rivals if replace])
+    crl = (directory / "crl.pem").read_bytes() if identity == SERVER else b""
     with writing(out, "--sign"):
-        write_key_file(out, to_pem(certificate) + to_pem(authority.certificate) + revocations)
+        write_key_file(out, to_pem(certificate) + to_pem(authority.certificate) + crl)
     return certificate
 
 

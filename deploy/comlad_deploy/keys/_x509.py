@@ -32,6 +32,10 @@ class Authority:
     certificate: x509.Certificate
 
 
+def new_key() -> PrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
 def issue_authority(key: PrivateKey, now: datetime, validity: timedelta) -> x509.Certificate:
     """Issue the CA's self-signed certificate.
 

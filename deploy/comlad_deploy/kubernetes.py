@@ -1,27 +1,32 @@
-"""Render the Kubernetes manifests from templates, whose comments help users to edit them."""
+"""`comlad kubernetes`: manifests for a server and its devices (docs/guides/kubernetes.md)."""
 
 import json
 import logging
+import os
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from comlad.config import require, write_ids
+import tomli_w
+
+from comlad.config import is_reference, read_toml, require, unreadable, write_ids
 from comlad.datasets import is_on_devices
 from comlad.engine import process_groups
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment
+from comlad.experiment import Experiment, read_experiment_file, write_experiment
 from comlad.problems import NeuralNetwork
 from comlad_deploy.files import write_generated_file
-from comlad_deploy.kubernetes._pod_files import VOLUME, PodFiles, sized_experiment
 from comlad_deploy.templates import TEMPLATES, Values, render
 
 logger = logging.getLogger(__name__)
 
+# A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
+_MAX_DEVICES, _MAX_BYTES = 1000, 10**6
+_VOLUME = "/data"  # the mount point of this claim
 _CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", "readOnly": True}}
 
 
@@ -47,10 +52,8 @@ class Deployment:
         self.experiment.check_compatibility("kubernetes")
         if self.experiment.network is not None:
             logger.warning("the manifests omit [network]; use comlad run to emulate its links")
-        has_script, needs_data = (
-            self.experiment.uses_scripts,
-            is_on_devices(self.experiment.problem),
-        )
+        has_script = self.experiment.uses_scripts
+        needs_data = is_on_devices(self.experiment.problem)
         if has_script and self.experiment.devices.command is None:
             message = 'the pods need a script; set devices.command = ["python", "train.py"]'
             raise ConfigError(message, key="devices.command", code="missing")
@@ -82,10 +85,31 @@ def write_kubernetes(
     return write_manifests(Deployment(sized, **options), out)
 
 
+def sized_experiment(
+    file: Path | None, count: int | None, byzantine: int | None, assignments: Sequence[str] = ()
+) -> Experiment:
+    """Read an experiment (default: the example), optionally with different device counts.
+
+    The quorum is scaled with `count`. The `assignments` from --set are applied last.
+    """
+    file, sizes = file or TEMPLATES / "example.toml", []
+    if count is not None:
+        sizes.append(f"devices.count={count}")
+        match read_toml(file).get("devices"):
+            case {"count": int(before), "quorum": int(quorum), **rest} if "per_round" not in rest:
+                sizes.append(f"devices.quorum={max(1, quorum * count // max(1, before))}")
+    if byzantine is not None:
+        sizes.append(f"devices.byzantine={byzantine}")
+    experiment = read_experiment_file(file, [*sizes, *assignments])
+    count, hint = experiment.devices.count, "a Kubernetes Secret cannot hold more keys"
+    require(count <= _MAX_DEVICES, "--devices", count, f"must be at most {_MAX_DEVICES}", hint)
+    return experiment
+
+
 def write_manifests(deployment: Deployment, out: Path) -> str:
     """Write the manifests and the experiment's files; return the commands that start the run."""
     experiment = deployment.experiment
-    files = PodFiles(experiment, deployment.files)
+    files = _PodFiles(experiment, deployment.files)
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     honest, byzantine = ([device for (device,) in each] for each in groups)
     jobs = {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids}
@@ -101,7 +125,7 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
         "server_limit": "4Gi" if is_network else "1Gi",
         "device_request": "512Mi" if is_network else "96Mi",
         "device_limit": "1Gi" if is_network else "256Mi",
-        "mounts": _yaml(_mounts(files)),
+        "mounts": _yaml(files.mounts()),
         "volumes": _yaml([_CLAIM] if files.on_volume else []),
     }
     for path in (TEMPLATES / "kubernetes").iterdir():
@@ -115,12 +139,81 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     return _describe(deployment, files, byzantine, out)
 
 
-def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int]) -> Values:
+class _PodFiles:
+    """The files that an experiment refers to, with their paths rewritten for the pods.
+
+    Attributes:
+        copied: The contents of each file in the ConfigMap, including experiment.toml, by name.
+        on_volume: The paths of the files on the data volume, relative to `_VOLUME`.
+        command: The command of the training script; empty if there is none.
+        code: The names of the files that honest devices get: Python files and the script's files.
+    """
+
+    def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
+        self.copied: dict[str, bytes] = {}
+        self.on_volume: set[str] = set()
+        devices = replace(experiment.devices, command=None, directory=None)
+        tables = write_experiment(replace(experiment, network=None, devices=devices))
+        self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
+        self.command = list(experiment.devices.command or ())
+        added = [self._copy(path) for path in extra]
+        for position, word in enumerate(self.command):
+            path = Path(experiment.devices.directory or "", word)
+            if not os.path.isabs(word) and os.path.isfile(path):  # otherwise it is in the image
+                self.command[position] = self._copy(path)
+        of_script = {*added, *self.command} if self.command else set()
+        self.code = {x for x in self.copied if x.endswith(".py") or f"./{x}" in of_script}
+
+    def mounts(self) -> list[object]:
+        """Mount only the files that the experiment refers to, not the whole volume."""
+        return [
+            {"name": "data", "mountPath": f"{_VOLUME}/{path}", "subPath": path, "readOnly": True}
+            for path in sorted(self.on_volume)
+        ]
+
+    def _relocated(self, value: Any) -> Any:
+        """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
+        match value:
+            case dict():
+                return {key: self._relocated(each) for key, each in value.items()}
+            case list():  # strings in a list are column or class names, not paths
+                return [self._relocated(each) if isinstance(each, dict) else each for each in value]
+            case str() if value.startswith("/") and is_reference(value):
+                path, _, name = value.rpartition(":")
+                return f"{self._copy(Path(path))}:{name}"
+            case str() if value.startswith(f"{_VOLUME}/"):
+                self.on_volume.add(str(Path(value).relative_to(_VOLUME)))
+            case str() if value.startswith("/"):
+                return self._copy(Path(value))
+        return value
+
+    def _copy(self, path: Path) -> str:
+        """Add a file to the ConfigMap, and return its path relative to experiment.toml."""
+        if not re.fullmatch(r"[\w.-]+", path.name, re.ASCII):
+            message = f"rename {path}: names in a ConfigMap allow only A-Z, a-z, 0-9, ., - and _"
+            raise ConfigError(message)
+        used = sum(len(data) for name, data in self.copied.items() if name != path.name)
+        try:
+            if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
+                raise ConfigError(
+                    f"{path} does not fit into a ConfigMap (1 MB in total); upload it to the data "
+                    f"volume and refer to it as {_VOLUME}/{path.name} (docs/guides/kubernetes.md)"
+                )
+            contents = path.read_bytes()
+        except OSError as error:
+            raise unreadable(path, error) from error
+        if self.copied.setdefault(path.name, contents) != contents:
+            message = f"rename {path}: the experiment already has a different file with that name"
+            raise ConfigError(message, code="conflict")
+        return f"./{path.name}"
+
+
+def _job(deployment: Deployment, files: _PodFiles, name: str, ids: Sequence[int]) -> Values:
     """The template values of devices.yaml for the Job "devices" or "byzantine"."""
     # Only attackers get the experiment's seed and data, which omniscient attacks need.
     attacks = name == "byzantine"
     options = ["--experiment=/etc/comlad/experiment.toml"] if attacks else []
-    mounts = _mounts(files) if attacks else []
+    mounts = files.mounts() if attacks else []
     volumes: list[object] = [_CLAIM] if mounts or deployment.data else []
     init_mounts, own_data = [], []
     if deployment.data is not None:
@@ -131,8 +224,8 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
             options.append("--simulate-privacy")
         mounts.append({**own, "readOnly": True})
         volumes.append({"name": "own", "emptyDir": {}})
-        init_mounts = [own, {"name": "data", "mountPath": VOLUME, "readOnly": True}]
-        parts = f"{VOLUME}/{deployment.data_entry}".split("{device}")
+        init_mounts = [own, {"name": "data", "mountPath": _VOLUME, "readOnly": True}]
+        parts = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
         own_data = ["${device}".join(map(shlex.quote, parts))]
     if files.command:
         options += ["--", "cluster-script", "/etc/comlad", *files.command]
@@ -150,14 +243,6 @@ def _job(deployment: Deployment, files: PodFiles, name: str, ids: Sequence[int])
     }
 
 
-def _mounts(files: PodFiles) -> list[object]:
-    """Mount only the files that the experiment refers to, not the whole volume."""
-    return [
-        {"name": "data", "mountPath": f"{VOLUME}/{path}", "subPath": path, "readOnly": True}
-        for path in sorted(files.on_volume)
-    ]
-
-
 def _yaml(items: Sequence[object]) -> list[str]:
     return [json.dumps(item) for item in items]  # JSON is valid YAML
 
@@ -166,7 +251,7 @@ def _words(ids: Sequence[int]) -> str:
     return " ".join(map(str, ids))
 
 
-def _describe(deployment: Deployment, files: PodFiles, byzantine: Sequence[int], out: Path) -> str:
+def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:
     devices, directory = deployment.experiment.devices, shlex.quote(str(out))
     lines = [
         f"{out}: {devices.count} devices in the namespace {deployment.namespace}; "

@@ -1,0 +1,250 @@
+"""Maintain the directory of a certificate authority (CA): issue keys, and revoke them.
+
+If the CA certificate would expire before a new certificate, it is renewed with the same private
+key. A replaced key stays valid until it expires. `replaced.pem` keeps the certificates of such
+keys, so that revoking a member also revokes its earlier keys.
+"""
+
+import logging
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+
+from comlad.config import (
+    SERVER,
+    WATCHER,
+    PeerIdentity,
+    key_directories,
+    parse_ids,
+    read_keys,
+    require,
+    unreadable,
+)
+from comlad.errors import ConfigError
+from comlad_deploy.files import write_key_file, writing
+from comlad_deploy.keys import _x509
+from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
+from comlad_server import certificates
+
+logger = logging.getLogger(__name__)
+
+_AUTHORITY_DAYS = 5 * 365
+
+
+@dataclass(frozen=True, slots=True)
+class IssuedKey:
+    """A private key and its certificate, in a directory to be copied to one host."""
+
+    identity: PeerIdentity
+    directory: Path
+    expires: datetime
+    new: bool  # False if the key already existed
+
+
+@dataclass(frozen=True, slots=True)
+class RevokedKey:
+    """A key that the server rejects even though its certificate has not expired."""
+
+    identity: PeerIdentity
+    since: datetime
+    expires: datetime
+
+
+def make_keys(
+    directory: Path,
+    devices: int,
+    groups: Sequence[str] = (),
+    *,
+    days: int = 365,
+    renew: bool = False,
+    now: datetime | None = None,
+) -> list[IssuedKey]:
+    """Create any missing keys, and return the keys of the server, the devices and the watcher.
+
+    Args:
+        groups: Ranges of device IDs, such as "0-3", that share a host and a key.
+        renew: Also replace existing keys and certificates, except the CA's.
+        now: The start of the validity period (default: the current time).
+    """
+    identities = _identities(devices, groups)
+    now = now or datetime.now(UTC)
+    with writing(directory, "DIR"):
+        authority, validity = open_authority(directory, now, days), timedelta(days=days)
+        revoked, keys = revocations(directory, now), []
+        signed = [identity_of(each) for each in valid(_signed(directory), revoked)]
+        for identity in identities:
+            if identity != WATCHER and any(map(identity.overlaps, signed)):
+                logger.warning("skipping %s: a host's own key is already signed", identity)
+                continue
+            (own := directory / identity.directory).mkdir(mode=0o700, exist_ok=True)
+            write_key_file(own / "ca.pem", to_pem(authority.certificate))
+            if new := renew or _needs_key(own, revoked):
+                _save_replaced(directory, own / "cert.pem")
+                key = _x509.new_key()
+                cert = _x509.issue_certificate(authority, key.public_key(), identity, now, validity)
+                write_key_file(own / "key.pem", to_pem(key), 0o600)
+                write_key_file(own / "cert.pem", to_pem(cert))
+            else:
+                cert = certificates.check_keys(read_keys(own), identity)
+            keys.append(IssuedKey(identity, own, cert.not_valid_after_utc, new))
+        _copy_to_server(directory / "crl.pem")
+    return keys
+
+
+def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
+    require(1 <= devices <= 10**5, "--devices", devices, "must be from 1 to 100000")
+    ungrouped = set(range(devices))
+    hosts: list[tuple[int, ...]] = []
+    for group in groups:
+        ids = parse_ids("--group", group)
+        requirement = f"must list devices from 0 to {devices - 1} that are in no other group"
+        require(ungrouped.issuperset(ids), "--group", group, requirement)
+        ungrouped.difference_update(ids)
+        hosts.append(ids)
+    hosts += [(device,) for device in ungrouped]
+    return [SERVER, *(PeerIdentity.of_devices(ids) for ids in sorted(hosts, key=min)), WATCHER]
+
+
+def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Authority:
+    """Load or create a CA that stays valid for this many days."""
+    require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    file, key_file = directory / "ca.pem", directory / "ca.key"
+    if file.exists() or key_file.exists():
+        authority = load_authority(directory)
+        if authority.certificate.not_valid_after_utc >= now + timedelta(days=days):
+            return authority
+        key = authority.key
+    else:
+        _check_empty(directory)
+        key = _x509.new_key()
+        write_key_file(key_file, to_pem(key), 0o600)
+    certificate = _x509.issue_authority(key, now, timedelta(days=_AUTHORITY_DAYS))
+    write_key_file(file, to_pem(certificate))
+    return _x509.Authority(key, certificate)
+
+
+def _check_empty(directory: Path) -> None:
+    """Allow only empty key directories, which already exist if each is a mounted volume."""
+    expected = key_directories(directory)
+    for entry in sorted(directory.iterdir()):
+        if entry.name not in expected or any(entry.iterdir()):
+            message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
+            raise ConfigError(message, code="exists")
+
+
+def _needs_key(directory: Path, revoked: Container[int]) -> bool:
+    """Return True if a member's directory has no key yet, or a revoked one."""
+    file, key_file = directory / "cert.pem", directory / "key.pem"
+    if file.exists() and load_certificate(file).serial_number in revoked:
+        return True
+    if file.exists() != key_file.exists():
+        missing, present = (key_file, file) if file.exists() else (file, key_file)
+        message = f"{missing} is missing, but {present.name} exists; use --renew to replace both"
+        raise ConfigError(message, code="unreadable")
+    return not file.exists()
+
+
+def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> None:
+    """Revoke every key of the given members, such as "3,5-7,watcher".
+
+    A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
+    """
+    load_authority(directory)  # reports a wrong directory first
+    wanted = _parse_members(members)
+    owners = {each.serial_number: identity_of(each) for each in issued(directory)}
+    covered = {number: set(filter(owner.covers, wanted)) for number, owner in owners.items()}
+    if without_key := wanted.difference(*covered.values()):
+        names = ", ".join(sorted(map(str, without_key))[:10])
+        message = f"cannot revoke {members}: {directory} contains no key for {names}"
+        raise ConfigError(message, key="--revoke", code="missing")
+    with writing(directory, "DIR"):
+        revocations(directory, now or datetime.now(UTC), [n for n in covered if covered[n]])
+
+
+def revocations(
+    directory: Path, now: datetime, added: Iterable[int] = ()
+) -> Mapping[int, datetime]:
+    """Add these serial numbers and those of audits to crl.pem, and return the date of each."""
+    authority, file = load_authority(directory), directory / "crl.pem"
+
+    def write(revoked: certificates.RevocationList) -> None:
+        write_key_file(file, to_pem(_x509.issue_revocation_list(authority, revoked, now)))
+        _copy_to_server(file)
+
+    if not file.exists():
+        write(certificates.RevocationList())
+    old = certificates.read_revocation_list(file, to_pem(authority.certificate))
+    caught = certificates.read_caught_keys(directory / SERVER.directory)
+    dates = dict.fromkeys([*caught, *added], now) | dict(old.dates)
+    if len(dates) > len(old.dates):
+        write(certificates.RevocationList(old.number + 1, dates))
+    return dates
+
+
+def _copy_to_server(file: Path) -> None:
+    if (server := file.parent / SERVER.directory).exists():
+        write_key_file(server / file.name, file.read_bytes())
+
+
+def _parse_members(members: str) -> set[PeerIdentity]:
+    names = [name.strip() for name in members.split(",")]
+    if SERVER.role in names:
+        message = (
+            "the server's key cannot be revoked, because devices do not read the revocation list; "
+            "create new keys for all hosts in a different directory"
+        )
+        raise ConfigError(message, key="--revoke")
+    if names == [WATCHER.role]:
+        return {WATCHER}
+    ids = parse_ids("--revoke", ",".join(name for name in names if name != WATCHER.role))
+    devices = {PeerIdentity.of_devices([device]) for device in ids}
+    return devices | {WATCHER} if WATCHER.role in names else devices
+
+
+def list_revoked_keys(directory: Path) -> list[RevokedKey]:
+    """List the revoked keys that have not expired yet, oldest revocation first."""
+    now = datetime.now(UTC)
+    dates = revocations(directory, now)
+    current = {c.serial_number: c for c in issued(directory) if c.not_valid_after_utc > now}
+    keys = [
+        RevokedKey(identity_of(each), dates[number], each.not_valid_after_utc)
+        for number, each in current.items()
+        if number in dates
+    ]
+    return sorted(keys, key=lambda key: key.since)
+
+
+def valid(found: Iterable[x509.Certificate], revoked: Container[int]) -> list[x509.Certificate]:
+    """Select the certificates that have neither expired nor been revoked."""
+    now = datetime.now(UTC)
+    return [c for c in found if c.serial_number not in revoked and c.not_valid_after_utc > now]
+
+
+def _signed(directory: Path) -> list[x509.Certificate]:
+    return [load_certificate(file) for file in sorted(directory.glob("signed/*.pem"))]
+
+
+def _save_replaced(directory: Path, file: Path) -> None:
+    """Append a certificate to replaced.pem before it is overwritten, if it exists and is valid."""
+    with suppress(ConfigError):
+        data = to_pem(load_certificate(file))
+        with (directory / "replaced.pem").open("ab") as replaced:
+            replaced.write(data)
+
+
+def issued(directory: Path) -> Iterator[x509.Certificate]:
+    """The signed, current and replaced certificates of all members."""
+    yield from _signed(directory)
+    for name in sorted(key_directories(directory)):
+        if (file := directory / name / "cert.pem").exists():
+            yield load_certificate(file)
+    if (replaced := directory / "replaced.pem").exists():
+        try:
+            yield from x509.load_pem_x509_certificates(replaced.read_bytes())
+        except ValueError as error:
+            raise unreadable(replaced, error) from error
