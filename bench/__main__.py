@@ -5,7 +5,7 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
 
-from bench import aggregators, audits, connections, fine_tuning, hostile, networks, privacy, scaling
+from bench import aggregators, connections, features, fine_tuning, hostile, networks, scaling
 from bench.page import describe_machine, described, with_section
 
 _TOPICS = {
@@ -16,9 +16,9 @@ _TOPICS = {
     "networks": networks.measure,
     "fine-tuning": fine_tuning.measure,
     "aggregators": aggregators.measure,
-    "audits": audits.measure,
+    "audits": features.measure_audits,
     "hostile": hostile.measure,
-    "privacy": privacy.measure,
+    "privacy": features.measure_privacy,
 }
 _SLOW = ("memory", "networks", "fine-tuning")
 _PAGE = Path(__file__).parents[1] / "docs/results/speed.md"

@@ -7,7 +7,7 @@ import asyncio
 import time
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -18,20 +18,13 @@ from comlad.process.allocator import keep_freed_memory, share_freed_memory
 _CHUNK = 2**20
 
 
-class Seconds(NamedTuple):
-    """The wall time of a round, and the server's CPU time for it."""
-
-    wall: float
-    server: float
-
-
-def bare_round(down: int, up: int, devices: int, rounds: int) -> Seconds:
-    """Time rounds in which each device process receives `down` bytes and returns `up` bytes."""
+def bare_round(down: int, up: int, devices: int, rounds: int) -> float:
+    """The seconds of a round in which each device receives `down` bytes and returns `up` bytes."""
     with ProcessPoolExecutor(1, get_context("spawn")) as process:
         return process.submit(_server_main, down, up, devices, rounds).result()
 
 
-def _server_main(down: int, up: int, devices: int, rounds: int) -> Seconds:
+def _server_main(down: int, up: int, devices: int, rounds: int) -> float:
     keep_freed_memory()
     if down >= 4 * _CHUNK:
         share_freed_memory()
@@ -43,8 +36,8 @@ def _device_main(port: int, up: int) -> None:
     uvloop.run(_reply(port, bytes(up)))
 
 
-async def _serve(message: bytes, up: int, devices: int, rounds: int) -> Seconds:
-    barrier, clocks = asyncio.Barrier(devices), []
+async def _serve(message: bytes, up: int, devices: int, rounds: int) -> float:
+    barrier, ends = asyncio.Barrier(devices), []
 
     async def train(_: object, stream: Any) -> None:
         buffer = bytearray()
@@ -52,7 +45,7 @@ async def _serve(message: bytes, up: int, devices: int, rounds: int) -> Seconds:
             await _write(stream, message)
             await _read(stream, buffer)
             if await barrier.wait() == 0:
-                clocks.append((time.perf_counter(), time.process_time()))
+                ends.append(time.perf_counter())
 
     server = grpc.aio.server()
     handlers: Any = {"Train": grpc.stream_stream_rpc_method_handler(train)}
@@ -63,7 +56,7 @@ async def _serve(message: bytes, up: int, devices: int, rounds: int) -> Seconds:
         clients = [loop.run_in_executor(pool, _device_main, port, up) for _ in range(devices)]
         await asyncio.gather(*clients)
     await server.stop(None)
-    return Seconds(*((b - a) / rounds for a, b in zip(clocks[0], clocks[-1], strict=True)))
+    return (ends[-1] - ends[0]) / rounds
 
 
 async def _reply(port: int, reply: bytes) -> None:

@@ -10,24 +10,18 @@ from numpy.typing import NDArray
 from comlad.problems import Data, Objective
 
 
-@dataclass(frozen=True)
-class Float32Quadratic:
-    """f_k(x) = (k + 1)/2 · ‖x‖², from a random x_0."""
+@dataclass
+class Float32Quadratic(Objective):
+    """The problem f_k(x) = (k + 1)/2 · ‖x‖² from a random x_0, and its own objective."""
 
-    dimension: int
+    dimension: int = 1
+    dtype = np.dtype(np.float32)
 
     def load(self, subsets: int, seed: int) -> Data:
         return Data({"subsets": np.array([subsets])})
 
     def objective(self, data: Data) -> Objective:
-        return _Squares(self.dimension)
-
-
-@dataclass
-class _Squares(Objective):
-    dimension: int = 0
-
-    dtype = np.dtype(np.float32)
+        return self
 
     def initial(self, rng: Generator) -> NDArray[Any]:
         return rng.random(self.dimension, np.float32)

@@ -61,7 +61,7 @@ def measure_large_models(quick: bool) -> Section:
         summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
         rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
         down, up = (summary["bytes"][way]["message"] // rounds for way in ("down", "up"))
-        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1).wall
+        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1)
         rows.append((label, devices, dimension, seconds, bare, server.peak_memory / 1e6))
     columns = ("", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB")
     return Section("Large models", columns, rows)

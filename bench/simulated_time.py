@@ -8,24 +8,19 @@ status is 1 if a simulated time differs from the measured time by more than 30%.
 
 import argparse
 import sys
+from functools import partial
 from itertools import product
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from typing import Any
 
-from comlad.config import with_assignments
-from comlad.experiment import prepare, read_experiment
-from comlad_lab.run import run_prepared
+import comlad
 
 _PROFILES = "dsl", "lte", "satellite"
-_METHODS = {
-    "dense": [],
-    "Com-LAD, load 2, 4-bit downlink": [
-        *("coding.load=2", "downlink.bits=4"),
-        'compressor={kind="random-sparsification", keep=0.3, index="seeded"}',
-    ],
-    "cached updates, one straggler": [
-        *("devices.max_staleness=20", "network.groups.slow={devices=0, compute_s=1}"),
-    ],
+_KEEP = {"kind": "random-sparsification", "keep": 0.3, "index": "seeded"}
+_SLOW = {"slow": {"devices": 0, "compute_s": 1}}
+_METHODS: dict[str, dict[str, Any]] = {
+    "dense": {},
+    "Com-LAD, load 2, 4-bit downlink": {"coding.load": 2, "downlink.bits": 4, "compressor": _KEEP},
+    "cached updates, one straggler": {"devices.max_staleness": 20, "network.groups": _SLOW},
 }
 
 
@@ -35,7 +30,7 @@ def _main() -> None:
     parser.add_argument("--rounds", type=int, default=12, metavar="T")
     options, errors = parser.parse_args(), []
     print("| link | method | emulated | simulated | difference |\n|---|---|--:|--:|--:|")
-    for profile, (name, settings) in product(_PROFILES, _METHODS.items()):
+    for profile, (name, changes) in product(_PROFILES, _METHODS.items()):
         tables = {
             "rounds": options.rounds,
             "devices": {"count": 4},
@@ -43,10 +38,9 @@ def _main() -> None:
             "step": {"learning_rate": 1e-8},
             "network": {"profile": profile, "compute_s": 0.1},
         }
-        prepared = prepare(read_experiment(with_assignments(tables, settings)))
-        with TemporaryDirectory() as out:
-            measured = run_prepared(prepared, Path(out, "a"), "processes")["wall_seconds"]
-            simulated = run_prepared(prepared, Path(out, "b"), "inprocess")["simulated_seconds"]
+        run = partial(comlad.run, tables, changes, progress=False)
+        measured = run(engine="processes").summary["wall_seconds"]
+        simulated = run(engine="inprocess").summary["simulated_seconds"]
         errors.append(simulated / measured - 1)
         times = f"{measured:.2f} s | {simulated:.2f} s | {errors[-1]:+.0%}"
         print(f"| {profile} | {name} | {times} |", flush=True)

@@ -269,14 +269,15 @@ async def _run_until_signal(client: "Client") -> int:
 
     with exit_in_time(130, stop=stop), handle_signals():
         failure = asyncio.wrap_future(client.script.failure if client.script else Future())
-        tasks: list[asyncio.Future[Any]] = [work := asyncio.create_task(client.run())]
+        work: asyncio.Future[Any] = asyncio.create_task(client.run())
+        tasks = [work]
         if client.keys:
             tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
         try:
-            await asyncio.wait([tasks[0], failure], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([work, failure], return_when=asyncio.FIRST_COMPLETED)
             if failure.done():
                 raise ScriptError(failure.result())
-            return work.result()
+            return int(work.result())
         finally:
             for task in tasks:
                 task.cancel()

@@ -1,6 +1,5 @@
 """A server with one connection per device."""
 
-import asyncio
 import sys
 
 import pytest
@@ -10,6 +9,6 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reas
 
 
 def test_keeps_no_copy_of_the_model_for_each_connection() -> None:
-    *_, kilobytes = asyncio.run(measure_run(50, "quadratic", 125_000))
+    *_, kilobytes = measure_run(50, "quadratic", 125_000)
 
     assert 0 < kilobytes < 600  # the model has 1,000 kB

@@ -1,0 +1,112 @@
+"""The time overhead of audits and of differential privacy."""
+
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+import comlad
+from bench.cluster import run, running, serving
+from bench.page import Cell, Section
+from bench.timing import median_seconds
+from comlad.datasets import Data
+from comlad.problems import Torch
+from comlad.process.allocator import keep_freed_memory
+from comlad_deploy.processes import device_command
+from comlad_lab.split import split_data
+
+# Nobody attacks, because excluding devices would make the audited run faster.
+_DIGITS: dict[str, Any] = {
+    "rounds": 400,
+    "devices": {"count": 10, "tolerate": 3},
+    "problem": {"kind": "softmax-regression"},
+    "coding": {"tasks": "redrawn"},
+    "compressor": {"kind": "random-sparsification", "keep": 0.3},
+    "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]},
+    "step": {"learning_rate": 0.1},
+}
+_CNN = _DIGITS | {
+    "rounds": 60,
+    "devices": {"count": 13, "tolerate": 3},
+    "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
+    "sampling": {"batch_size": 25},
+}
+_DEVICES = 5
+_PRIVATE: dict[str, Any] = {
+    "devices": {"count": _DEVICES, "tolerate": 1},
+    "problem": {"kind": "softmax-regression"},
+    "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    "step": {"learning_rate": 0.1},
+}
+
+
+def measure_audits(quick: bool) -> Section:
+    """Time both engines with and without audits."""
+    keep_freed_memory()  # as in `comlad run`
+    rows: list[tuple[Cell, ...]] = []
+    cases = [("digits", _DIGITS, 1), ("cnn", _CNN, 7)]
+    for name, tables, per_process in cases[: 1 if quick else None]:
+        for engine in ("inprocess", "processes"):
+            milliseconds = [0.0, 0.0]
+            for audited in (False, True, True, False):
+                each = tables | ({"audit": {"per_round": 1}} if audited else {})
+                in_process = engine == "inprocess"
+                summary = comlad.run(each).summary if in_process else run(each, per_process)
+                milliseconds[audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
+            rows.append((f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]))
+    columns = ("", "ms per round without", "ms per round with", "ratio")
+    return Section("Audits", columns, rows)
+
+
+def measure_privacy(quick: bool) -> Section:
+    """Time runs and network gradients with and without privacy."""
+    rounds = 100 if quick else 300
+    sides = [_PRIVATE | {"rounds": rounds} | more for more in ({}, {"privacy": {"epsilon": 8}})]
+    in_process = [partial(comlad.run, side) for side in sides]
+    seconds = {
+        "simulated, in one process": np.divide(median_seconds(in_process, 3), rounds).tolist(),
+        "protected, over gRPC": [*map(_round_over_grpc, sides)],
+    }
+    if not quick and find_spec("torch"):
+        with threadpool_limits(1):
+            seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
+    rows = [(name, 1e3 * bare, 1e3 * own, own / bare) for name, (bare, own) in seconds.items()]
+    return Section("Privacy", ("", "ms without", "ms with", "ratio"), rows)
+
+
+def _round_over_grpc(tables: dict[str, Any]) -> float:
+    """Return the seconds per round with local data on the devices."""
+    # The ledgers must be on disk, and /tmp may be in memory.
+    with TemporaryDirectory(dir=".") as name:
+        directory = Path(name).absolute()
+        split_data("digits", _DEVICES, [], directory)
+        (test,) = directory.glob("held-out.*")
+        problem = tables["problem"] | {"data": "devices", "test": str(test), "standardize": False}
+        with serving(tables | {"problem": problem}, directory) as (server, address):
+            devices = []
+            for i in range(_DEVICES):
+                options = ["--device", str(i), "--data", f"{directory}/device-{i}{test.suffix}"]
+                if "privacy" in tables:
+                    options += ["--ledger", f"{directory}/{i}.jsonl", "--max-epsilon", "10"]
+                devices.append(device_command("comlad_device", address, options))
+            with running(*devices):
+                server.wait(120)
+        summary = json.loads((directory / "out" / "summary.json").read_text("utf-8"))
+    return float(summary["wall_seconds"] / summary["rounds"])
+
+
+def _gradients(name: str, count: int = 512) -> Iterator[Callable[[], object]]:
+    """Functions that compute a network's gradient, without and with clipping."""
+    rng, first = np.random.default_rng(0), np.zeros(1, np.intp)
+    images = rng.integers(256, size=(count, 28, 28), dtype=np.uint8)
+    data = Data({"features": images, "labels": np.arange(count) % 10, "sizes": np.array([count])})
+    objective: Any = Torch(model=name, device="cpu").objective(data)
+    model = objective.initial(rng)
+    yield partial(objective.gradients, model, first)
+    yield partial(objective.clipped_gradients, model, first, np.ones(count))
