@@ -1,6 +1,6 @@
 """Datasets: read samples from files, packages and functions, and split them into subsets."""
 
-from comlad.datasets._chats import is_json_file, read_records
+from comlad.datasets._array_files import read_arrays
 from comlad.datasets._data import (
     Arrays,
     Data,
@@ -27,7 +27,6 @@ from comlad.datasets._disclosure import (
     with_test_scales,
 )
 from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales, normalized_label
-from comlad.datasets._npz import read_arrays
 from comlad.datasets._plausibility import far_columns, look_like_regression
 from comlad.datasets._sample_data import (
     SCALE_KEYS,
@@ -40,7 +39,14 @@ from comlad.datasets._sample_data import (
 from comlad.datasets._samples import Samples, data_error, listed
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
 from comlad.datasets._splits import dirichlet_split
-from comlad.datasets._tokens import IGNORED, PADDING, read_text, read_tokens
+from comlad.datasets._tokens import (
+    IGNORED,
+    PADDING,
+    is_json_file,
+    read_records,
+    read_text,
+    read_tokens,
+)
 
 __all__ = [
     "IGNORED",

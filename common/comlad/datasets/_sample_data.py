@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from math import prod
 from pathlib import PurePath
-from typing import ClassVar, Literal, Self, TypeGuard
+from typing import Annotated, ClassVar, Literal, Self, TypeGuard
 
 import numpy as np
 
@@ -28,6 +28,8 @@ from comlad.rng import Stream, run_generator
 
 DEVICES = "devices"  # the value of the key `data` for federated data
 SCALE_KEYS = ("means", "deviations", "label_scale")
+_SOURCE_KEYS = ("data", "label", "owner")
+_SPLIT_KEYS = ("split", "split_among", "alpha", "similarity", "sizes", "held_out", "data_seed")
 _HELD_OUT = 0.2
 _MAX_CLASSES = 10**6
 
@@ -85,20 +87,7 @@ class SampleData(Validated):
     """
 
     # Keys that are not sent to devices that receive their data from the server.
-    SERVER_ONLY: ClassVar[tuple[str, ...]] = (
-        "data",
-        "label",
-        "owner",
-        "split",
-        "split_among",
-        "alpha",
-        "similarity",
-        "sizes",
-        "held_out",
-        "standardize",
-        "data_seed",
-        "classes",
-    )
+    SERVER_ONLY: ClassVar[tuple[str, ...]] = (*_SOURCE_KEYS, *_SPLIT_KEYS, "standardize", "classes")
     # Keys that are never sent to devices.
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test",)
     # Keys that require federated data.
@@ -113,7 +102,7 @@ class SampleData(Validated):
     alpha: PositiveFloat = 0.5
     similarity: Probability = 0.5
     sizes: tuple[int, ...] | None = None
-    held_out: float | None = None
+    held_out: Annotated[float, lambda x: 0 < x < 1, "must be between 0 and 1"] | None = None
     standardize: bool | Literal["test"] | None = None
     data_seed: NonNegativeInt | None = None
     classes: int | tuple[int | str, ...] | None = None
@@ -127,8 +116,6 @@ class SampleData(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        held_out = self.held_out_fraction
-        require(0 < held_out < 1, "held_out", held_out, "must be between 0 and 1")
         if self.standardize == "test" and not self.test:
             raise _conflict("standardize", '= "test" requires a test set; set the key test')
         self._check_classes()
@@ -335,20 +322,9 @@ class SampleData(Validated):
         # Tables default to IID, because their classes are often too imbalanced for a label split.
         are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
-        kept, sizes, held_out = split_samples(
-            samples.labels,
-            subsets,
-            run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA),
-            split=self._split_kind or ("label" if are_image_classes else "iid"),
-            alpha=self.alpha,
-            similarity=self.similarity,
-            held_out=0 if samples.test else self.held_out_fraction,
-            owners=samples.owners,
-            sizes=self.sizes,
-        )
-        train = {"features": samples.features[kept], "labels": samples.labels[kept], "sizes": sizes}
-        test = samples.test or (samples.features[held_out], samples.labels[held_out])
-        return Data(train, {"features": test[0], "labels": test[1]})
+        split = self._split_kind or ("label" if are_image_classes else "iid")
+        rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
+        return split_samples(self, split, samples, subsets, rng)
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:

@@ -8,9 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import DEVICE_ID, is_reference, loaded_function
-from comlad.datasets._idx import has_idx_files, is_idx_file, read_idx_directory
-from comlad.datasets._libsvm import read_libsvm
-from comlad.datasets._npz import read_npz
+from comlad.datasets._array_files import (
+    has_idx_files,
+    is_idx_file,
+    read_idx_directory,
+    read_libsvm,
+    read_npz,
+)
 from comlad.datasets._samples import Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
 

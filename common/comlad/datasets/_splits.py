@@ -1,14 +1,18 @@
-"""Split samples into training subsets and a held-out set."""
+"""Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 from numpy.random import Generator
-from numpy.typing import NDArray
 
 from comlad.config import require
+from comlad.datasets._data import Data
+from comlad.datasets._samples import Array, Samples
 from comlad.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comlad.datasets._sample_data import SampleData
 
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
@@ -17,24 +21,14 @@ _RANGES = 10  # regression targets are binned into this many classes
 
 
 def split_samples(
-    labels: NDArray[Any],
-    subsets: int,
-    rng: Generator,
-    *,
-    split: SplitKind,
-    alpha: float,
-    similarity: float,
-    held_out: float,
-    owners: NDArray[Any] | None = None,
-    sizes: Sequence[int] | None = None,
-) -> tuple[NDArray[np.intp], NDArray[np.intp], NDArray[np.intp]]:
-    """Hold out a random fraction of the samples, which may be 0, and split the rest.
+    problem: "SampleData", split: SplitKind, samples: Samples, subsets: int, rng: Generator
+) -> Data:
+    """Hold out random samples unless there is a test set, and split the rest.
 
-    With `sizes`, the subsets have exactly these sizes and the surplus is dropped at random.
-
-    Returns:
-        The training indices sorted by subset, the size of each subset, and the held-out indices.
+    With the key `sizes`, the surplus is dropped at random.
     """
+    labels, sizes, alpha = samples.labels, problem.sizes, problem.alpha
+    held_out = 0 if samples.test else problem.held_out_fraction
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
     order = rng.permutation(len(labels))
@@ -49,7 +43,7 @@ def split_samples(
         if split == "dirichlet":
             subset_of = sized_dirichlet_split(labels[train], sizes, alpha, rng)
         else:
-            at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
+            at_random = {"label": 0.0, "iid": 1.0}.get(split, problem.similarity)
             counts = (at_random * np.array(sizes)).astype(np.intp)
             shuffled, ordered = (np.arange(subsets).repeat(x) for x in (counts, sizes - counts))
             first = labels.reshape(len(labels), -1)[train, 0]
@@ -59,11 +53,11 @@ def split_samples(
     elif split == "dirichlet":
         subset_of = dirichlet_split(_as_classes(labels[train]), subsets, alpha, rng)
     elif split == "similarity":
-        count = int(similarity * len(train))
+        count = int(problem.similarity * len(train))
         shuffled, ordered = (_even_split(x, subsets) for x in (count, len(train) - count))
         subset_of = similarity_split(labels[train], shuffled, ordered)
     elif split == "owner":
-        subset_of = owner_split(owners, subsets)[train]
+        subset_of = owner_split(samples.owners, subsets)[train]
     else:
         subset_of = rng.permutation(_even_split(len(train), subsets))
     counts = np.bincount(subset_of, minlength=subsets)
@@ -71,17 +65,20 @@ def split_samples(
         message = f'split = "{split}" leaves some of the {subsets} subsets without training samples'
         fix = "use fewer devices or hold out fewer samples"
         raise ConfigError(f"{message}; {fix}", key="split", code="conflict")
-    return train[np.argsort(subset_of, kind="stable")], counts, test
+    train = train[np.argsort(subset_of, kind="stable")]
+    arrays = {"features": samples.features[train], "labels": labels[train], "sizes": counts}
+    test_features, test_labels = samples.test or (samples.features[test], labels[test])
+    return Data(arrays, {"features": test_features, "labels": test_labels})
 
 
-def _as_classes(labels: NDArray[Any]) -> NDArray[Any]:
+def _as_classes(labels: Array) -> Array:
     """The labels, or their deciles if they are continuous."""
     if labels.dtype.kind != "f" or len(np.unique(labels)) <= max(_RANGES, len(labels) / _RANGES):
         return labels
     return np.searchsorted(np.quantile(labels, np.arange(1, _RANGES) / _RANGES), labels)
 
 
-def label_split(labels: NDArray[Any], subsets: int) -> NDArray[np.intp]:
+def label_split(labels: Array, subsets: int) -> Array:
     """Assign samples to subsets in label order, with the same number of subsets per class.
 
     With as many subsets as classes, each subset is one class. With more, each class is divided
@@ -96,9 +93,7 @@ def label_split(labels: NDArray[Any], subsets: int) -> NDArray[np.intp]:
     return np.asarray((codes * sizes + ranks) * subsets // (len(classes) * sizes))
 
 
-def dirichlet_split(
-    labels: NDArray[Any], subsets: int, alpha: float, rng: Generator
-) -> NDArray[np.intp]:
+def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -> Array:
     """Divide each class in Dirichlet(alpha) proportions; draw again if a subset is empty."""
     for _ in range(_DIRICHLET_DRAWS):
         subset_of = np.empty(len(labels), np.intp)
@@ -113,9 +108,7 @@ def dirichlet_split(
     raise ConfigError(f"{message}; increase it or use fewer devices", key="alpha")
 
 
-def similarity_split(
-    labels: NDArray[Any], shuffled: NDArray[np.intp], ordered: NDArray[np.intp]
-) -> NDArray[np.intp]:
+def similarity_split(labels: Array, shuffled: Array, ordered: Array) -> Array:
     """Assign the first samples to the subsets `shuffled`, and the rest to `ordered` in label order.
 
     The samples must be in random order (Karimireddy et al., ICML 2020, Section 7; ByzFL's
@@ -125,13 +118,13 @@ def similarity_split(
     return np.concatenate([shuffled, ordered[ranks]])
 
 
-def _even_split(samples: int, subsets: int) -> NDArray[np.intp]:
+def _even_split(samples: int, subsets: int) -> Array:
     return np.arange(samples) * subsets // max(samples, 1)
 
 
 def sized_dirichlet_split(
-    labels: NDArray[Any], sizes: Sequence[int], alpha: float, rng: Generator
-) -> NDArray[np.intp]:
+    labels: Array, sizes: Sequence[int], alpha: float, rng: Generator
+) -> Array:
     """Fill subsets of the given sizes, each with its own Dirichlet(α) class preferences.
 
     The smallest subset draws first, and the largest gets the remaining samples.
@@ -156,7 +149,7 @@ def _check_sizes(sizes: list[int], subsets: int, samples: int, split: SplitKind)
     require(sum(sizes) <= samples, "sizes", sizes, requirement)
 
 
-def owner_split(owners: NDArray[Any] | None, subsets: int) -> NDArray[np.intp]:
+def owner_split(owners: Array | None, subsets: int) -> Array:
     """Give each owner one subset, in ascending order."""
     if owners is None:
         fix = "set owner to a column of the table, or add the array owners to the .npz file"

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -42,18 +42,18 @@ def read_table(
     For a prediction, `columns` names the features. Other columns are then ignored, and labels are
     used only if every row has one.
     """
-    names, features, texts, unit, rows = _Reader(source, label, owner, columns).read()
+    table = _Table(source, label, owner, columns)
+    names, features, texts = table.names, table.features, table.texts
     if not (finite := np.isfinite(features)).all():
         i, j = np.argwhere(~finite)[0].tolist()
-        problem = f"{unit} {rows[i]} has {features[i, j]} in column {names[j]!r}"
+        problem = f"{table.place(i)} has {features[i, j]} in column {names[j]!r}"
         raise data_error(source, f"{problem}; features must be finite", "not-finite")
     if columns is not None and not MISSING_VALUES.isdisjoint(texts.get(label, [""])):
         return Samples.unlabelled(source, features, names)
     for name, values in texts.items():
         if not MISSING_VALUES.isdisjoint(values):  # otherwise "NA" would become a class
             i = next(i for i, text in enumerate(values) if text in MISSING_VALUES)
-            problem = f"{unit} {rows[i]} has no value in column {name!r}"
-            raise data_error(source, f"{problem}; {_FILL_MISSING}", "missing")
+            raise table.missing_error(table.place(i), name)
     owners = None if owner is None else _parse_labels(texts[owner])
     labels = _parse_labels(texts[label])
     return Samples.checked(source, features, labels, owners=owners, columns=names)
@@ -65,8 +65,9 @@ def read_private_table(source: str, label: str) -> Samples:
     The server chooses the label column. If a non-numeric feature caused an error, the server could
     declare the labels a feature and learn whether any of them is non-numeric, such as "4b".
     """
-    names, features, texts, _, _ = _Reader(source, label, is_lenient=True).read()
-    is_invalid, labels = ~np.isfinite(features), np.array(texts[label])
+    table = _Table(source, label, is_lenient=True)
+    names, features, labels = table.names, table.features, np.array(table.texts[label])
+    is_invalid = ~np.isfinite(features)
     # The type of a column is public, and training on empty samples would waste the privacy budget.
     if invalid := [names[i] for i in np.flatnonzero(is_invalid.mean(axis=0) > 0.5)]:
         problem = f"most values of {listed(invalid)} are text or missing"
@@ -76,22 +77,12 @@ def read_private_table(source: str, label: str) -> Samples:
     return Samples(features, labels, columns=names, is_empty=is_empty)
 
 
-class _Table(NamedTuple):
-    """The feature matrix with its column names, and the label and owner columns as text.
+@dataclass
+class _Table:
+    """A file's `features` with their `names`, and its label and owner columns as `texts`.
 
-    Error messages locate sample i as `unit` ("line" or "row") number `rows[i]`.
+    The arguments are those of `read_table`. If `is_lenient`, non-numeric features become NaN.
     """
-
-    names: tuple[str, ...]
-    features: Array
-    texts: dict[str, list[str]]
-    unit: str
-    rows: Sequence[int]
-
-
-@dataclass(frozen=True, slots=True)
-class _Reader:
-    """The arguments of `read_table`; a lenient reader turns non-numeric features into NaN."""
 
     source: str
     label: str
@@ -99,23 +90,25 @@ class _Reader:
     columns: Sequence[str] | None = None
     is_lenient: bool = False
 
-    def read(self) -> _Table:
-        suffix = PurePath(self.source).suffix.lower()
+    def __post_init__(self) -> None:
+        self._suffix = suffix = PurePath(self.source).suffix.lower()
         try:
-            table = self._read_parquet() if suffix == ".parquet" else self._read_delimited(suffix)
+            self.features = self._read_parquet() if suffix == ".parquet" else self._read_delimited()
         except (OSError, UnicodeDecodeError) as error:
             problem = f"cannot be read as a {suffix} file in UTF-8 ({error})"
             raise data_error(self.source, problem, "unreadable") from error
-        check_data(len(table.rows) > 0, self.source, "the table has no rows", "missing")
-        for name, values in table.texts.items():
+        check_data(len(self.features) > 0, self.source, "the table has no rows", "missing")
+        for name, values in self.texts.items():
             if "\n" in "".join(values):
-                row = next(row for row, x in zip(table.rows, values, strict=True) if "\n" in x)
-                raise self._multiline_error(f"{table.unit} {row}", name)
-        return table
+                i = next(i for i, text in enumerate(values) if "\n" in text)
+                raise self._multiline_error(self.place(i), name)
 
-    def _read_delimited(self, suffix: str) -> _Table:
-        delimiter, delimiters = _DELIMITERS[suffix]
-        rows, features = array("q"), array("d")
+    def place(self, sample: int) -> str:
+        return f"row {sample + 1}" if self._suffix == ".parquet" else f"line {self._lines[sample]}"
+
+    def _read_delimited(self) -> Array:
+        delimiter, delimiters = _DELIMITERS[self._suffix]
+        self._lines, features = array("q"), array("d")
         with open(self.source, encoding="utf-8-sig", newline="") as file:
             # Without `strict`, an unclosed quote turns all remaining lines into one value.
             reader = csv.reader(file, delimiter=delimiter, strict=True)
@@ -124,14 +117,14 @@ class _Reader:
                 problem = f"the first line must contain the column names, separated by {delimiters}"
                 is_header = len(header) > 1 or self.columns is not None
                 check_data(is_header, self.source, problem, "unreadable")
-                names, texts = self._select(header)
+                self._select(header)
                 position = {name: i for i, name in enumerate(header)}
-                positions = [position[name] for name in names]
+                positions = [position[name] for name in self.names]
                 for row in filter(None, reader):
                     place = f"line {reader.line_num}"
                     if len(row) != len(header):
                         problem = f"{place} has {len(row)} values for {len(header)} columns"
-                        if not rows and len(row) == len(header) + 1:
+                        if not self._lines and len(row) == len(header) + 1:
                             problem += "; in R, call write.table with row.names = FALSE"
                         raise data_error(self.source, problem, "unreadable")
                     try:
@@ -139,16 +132,15 @@ class _Reader:
                         features.extend([float(row[i].replace("_", "?")) for i in positions])
                     except ValueError:
                         features.extend([self._parse(row[i], place, header[i]) for i in positions])
-                    rows.append(reader.line_num)
-                    for name, values in texts.items():
+                    self._lines.append(reader.line_num)
+                    for name, values in self.texts.items():
                         values.append(row[position[name]].strip())
             except csv.Error as error:
                 problem = f"line {reader.line_num} is malformed ({error}); check its quotes"
                 raise data_error(self.source, problem, "unreadable") from error
-        matrix = np.frombuffer(features).reshape(len(rows), len(names))
-        return _Table(names, matrix, texts, "line", rows)
+        return np.frombuffer(features).reshape(len(self._lines), len(self.names))
 
-    def _read_parquet(self) -> _Table:
+    def _read_parquet(self) -> Array:
         """Read one column at a time; all but numeric and boolean ones are parsed as in a .csv."""
         try:
             from pyarrow import ArrowException, parquet, types
@@ -160,26 +152,25 @@ class _Reader:
             with parquet.ParquetFile(self.source) as file:
                 # pandas stores the index of a shuffled or filtered table as an extra column.
                 index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
-                names, texts = self._select([x for x in file.schema_arrow.names if x not in index])
-                rows = range(1, file.metadata.num_rows + 1)
-                features = np.empty((len(rows), len(names)))
-                for j, name in enumerate(names):
+                self._select([name for name in file.schema_arrow.names if name not in index])
+                features = np.empty((rows := file.metadata.num_rows, len(self.names)))
+                for j, name in enumerate(self.names):
                     column = file.read([name], use_threads=False)[name]
                     if rows and not column.null_count and any(f(column.type) for f in numeric):
                         # Not to_numpy(), which imports pandas.
                         values = column.cast("float64", safe=False).combine_chunks()
-                        features[:, j] = np.frombuffer(values.buffers()[1], count=len(rows))
+                        features[:, j] = np.frombuffer(values.buffers()[1], count=rows)
                     else:
                         cells = enumerate(_as_text(column), 1)
                         features[:, j] = [self._parse(text, f"row {i}", name) for i, text in cells]
-                texts = {name: _as_text(file.read([name])[name]) for name in texts}
+                self.texts = {name: _as_text(file.read([name])[name]) for name in self.texts}
         except (OSError, ArrowException) as error:
             problem = f"cannot be read as a .parquet file ({error})"
             raise data_error(self.source, problem, "unreadable") from error
-        return _Table(names, features, texts, "row", rows)
+        return features
 
-    def _select(self, header: list[str]) -> tuple[tuple[str, ...], dict[str, list[str]]]:
-        """Check the header; return the feature names, and an empty list for each text column."""
+    def _select(self, header: list[str]) -> None:
+        """Check the header, and set `names` and the keys of `texts`."""
         counts, texts = Counter(header), dict[str, list[str]]()
         for number, name in enumerate(header if self.columns is None else (), 1):
             if name in _INDEX_HEADERS:  # a row number can leak the label
@@ -197,7 +188,7 @@ class _Reader:
             raise data_error(self.source, problem, "missing")
         for name in (*names, *texts):
             check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")
-        return names, texts
+        self.names, self.texts = names, texts
 
     def _parse(self, text: str, place: str, column: str) -> float:
         """Parse a feature value, which is a number or a boolean."""
@@ -210,10 +201,13 @@ class _Reader:
         if self.is_lenient:
             return math.nan
         if word in MISSING_VALUES:
-            problem = f"{place} has no value in column {column!r}; {_FILL_MISSING}"
-            raise data_error(self.source, problem, "missing")
+            raise self.missing_error(place, column)
         problem = f"{place} has the text {text!r} in column {column!r}; {_ENCODE_CATEGORIES}"
         raise data_error(self.source, problem, "wrong-type")
+
+    def missing_error(self, place: str, column: str) -> ConfigError:
+        problem = f"{place} has no value in column {column!r}; {_FILL_MISSING}"
+        return data_error(self.source, problem, "missing")
 
     def _multiline_error(self, place: str, column: str) -> ConfigError:
         # The rows between two stray quotes would otherwise be lost silently.

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets._libsvm import read_libsvm
+from comlad.datasets._array_files import read_libsvm
 from comlad.errors import ErrorCode
 
 TEXT = b"""# heights and weights
