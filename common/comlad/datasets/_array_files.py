@@ -86,9 +86,9 @@ def read_idx_directory(source: str) -> Samples:
     check_data(len(names) < 2, source, f"the directory has several datasets; choose from {choices}")
     found = {key: file for (name, key), file in files.items() if name in names}
     prefix = f"{names[0]}-" if any(names) else ""
-    for array, dimensions in (("images", 3), ("labels", 1)):
-        problem = f"the file {prefix}train-{array}-idx{dimensions}-ubyte[.gz] is missing"
-        check_data(f"train {array}" in found, source, problem, "unreadable")
+    for kind, dimensions in (("images", 3), ("labels", 1)):
+        problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
+        check_data(f"train {kind}" in found, source, problem, "unreadable")
     test = None
     if {"test images", "test labels"} <= found.keys():
         test = _read_idx(found["test images"]), _read_idx(found["test labels"])

@@ -5,7 +5,7 @@ import math
 from array import array
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
@@ -89,6 +89,7 @@ class _Table:
     owner: str | None = None
     columns: Sequence[str] | None = None
     is_lenient: bool = False
+    texts: dict[str, list[str]] = field(init=False)
 
     def __post_init__(self) -> None:
         self._suffix = suffix = PurePath(self.source).suffix.lower()
