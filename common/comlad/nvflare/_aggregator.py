@@ -18,7 +18,8 @@ from nvflare.app_common.app_event_type import AppEventType
 from comlad.aggregation import Aggregation, Aggregator, UsesTrustedDevice
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
-from comlad.fedavg import BUFFERS, GlobalModel, RobustAveraging, check_buffers, quoted
+from comlad.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
+from comlad.tensors import BUFFERS
 
 # A child of NVFlare's logger, so that these lines appear in NVFlare's log.
 logger = logging.getLogger("nvflare.comlad")
@@ -74,16 +75,9 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         is_valid = bool(certified) or samples in (None, "steps")
         require(is_valid, "samples", samples, 'must be counts by client name, "steps" or None')
         check_buffers(buffers)
+        is_weighted = samples is not None
         self._averaging = RobustAveraging(
-            aggregation,
-            f,
-            logger.warning,
-            "client",
-            is_weighted=samples is not None,
-            certified=certified,
-            cap=cap,
-            quorum=quorum,
-            rng=seed,
+            aggregation, f, logger.warning, "client", is_weighted, certified, cap, quorum, seed
         )
         # NVFlare saves the attributes that are named like the arguments in the job's JSON files,
         # and the server rebuilds the aggregator from them. They must have built-in types.

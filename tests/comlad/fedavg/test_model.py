@@ -9,10 +9,8 @@ import pytest
 from expected_errors import raises
 from numpy.typing import NDArray
 
-from comlad.errors import MessageError
-from comlad.fedavg import GlobalModel
-from comlad.fedavg._model import Skipped
-from comlad.flower._npy import read_array
+from comlad.errors import MessageError, RoundError
+from comlad.fedavg import GlobalModel, read_array
 
 MODEL = {
     "weight": np.arange(6, dtype=np.float32).reshape(2, 3),
@@ -91,7 +89,6 @@ def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
 
     updated = GlobalModel(MODEL).updated(np.ones(8), buffers, np.ones(3, np.int64))
 
-    assert not isinstance(updated, Skipped)
     assert {name: array.dtype for name, array in updated.items()} == {
         name: array.dtype for name, array in MODEL.items()
     }
@@ -101,9 +98,8 @@ def test_adds_the_aggregate_and_takes_the_median_of_integers() -> None:
 
 
 def test_refuses_an_update_that_overflows() -> None:
-    outcome = GlobalModel(MODEL).updated(np.full(8, 1e5), [MODEL], np.ones(1, np.int64))
-
-    assert isinstance(outcome, Skipped)
+    with raises("not-finite", error=RoundError):
+        GlobalModel(MODEL).updated(np.full(8, 1e5), [MODEL], np.ones(1, np.int64))
 
 
 @pytest.mark.parametrize(

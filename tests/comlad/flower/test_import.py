@@ -5,21 +5,12 @@ from importlib import import_module
 
 import pytest
 
-import comlad.flower
 
-
-def test_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "flwr", None)
-    monkeypatch.delitem(sys.modules, "comlad.flower._strategy", raising=False)
-
-    with pytest.raises(ModuleNotFoundError, match=r"pip install flwr"):
-        _ = comlad.flower.RobustStrategy
-
-
-def test_says_what_to_install_for_nvflare(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if "nvflare" in name]:
+@pytest.mark.parametrize(("module", "package"), [("flower", "flwr"), ("nvflare", "nvflare")])
+def test_says_what_to_install(monkeypatch: pytest.MonkeyPatch, module: str, package: str) -> None:
+    for name in [name for name in sys.modules if name.startswith((f"comlad.{module}", package))]:
         monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setitem(sys.modules, "nvflare", None)
+    monkeypatch.setitem(sys.modules, package, None)
 
-    with pytest.raises(ModuleNotFoundError, match=r"pip install nvflare"):
-        import_module("comlad.nvflare")
+    with pytest.raises(ModuleNotFoundError, match=f"pip install {package}"):
+        import_module(f"comlad.{module}")

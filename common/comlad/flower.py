@@ -1,19 +1,29 @@
-"""FedAvg for Flower's message API, with a robust aggregator in place of the average."""
+"""A Flower strategy that replaces `FedAvg` with one of comlad's robust aggregators."""
 
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Literal, TypeVar
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg
 from numpy.random import Generator
 
 from comlad.aggregation import Aggregation, Aggregator, tolerated_count
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
-from comlad.fedavg import BUFFERS, GlobalModel, RobustAveraging, check_buffers, quoted
-from comlad.flower._npy import read_array
+from comlad.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted, read_array
+from comlad.tensors import BUFFERS
+
+try:
+    from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+    from flwr.serverapp import Grid
+    from flwr.serverapp.strategy import FedAvg
+except ModuleNotFoundError as error:
+    if (error.name or "").partition(".")[0] != "flwr":
+        raise
+    message = f"{error}: comlad.flower requires Flower; run pip install flwr"
+    raise ModuleNotFoundError(message, name=error.name) from error
+
+__all__ = ["RobustStrategy"]
 
 # A child of Flower's logger, so that these lines appear in Flower's log.
 logger = logging.getLogger("flwr.comlad")
@@ -75,21 +85,11 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         check_buffers(buffers)
         self.aggregation = Aggregation.of(aggregator)
         self.f, self.weights, self.samples, self.buffers = f, weights, samples, buffers
-        # One per phase, because training and evaluation have different sample counts.
-        self._training, self._evaluation = (
-            RobustAveraging(
-                self.aggregation,
-                f,
-                self._warn,
-                "node",
-                is_weighted=weights is not None,
-                certified=samples,
-                cap=cap,
-                quorum=quorum,
-                rng=rng,
-            )
-            for _ in range(2)
+        is_weighted = weights is not None
+        self._training = RobustAveraging(
+            self.aggregation, f, self._warn, "node", is_weighted, samples, cap, quorum, rng
         )
+        self._evaluation = replace(self._training)  # it has different sample counts
         if (nodes := options.get("min_train_nodes")) is None:
             enough = (n for n in range(1, _MAX_NODES) if self._shortfall(n) is None)
             nodes = next(enough, _MAX_NODES)

@@ -1,0 +1,324 @@
+"""Robust FedAvg on named arrays: the part of `flower` and `nvflare` that imports neither."""
+
+import re
+import reprlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from io import BytesIO
+from math import prod
+from typing import Any
+
+import numpy as np
+from numpy.lib import format as npy
+from numpy.random import Generator
+from numpy.typing import NDArray
+
+from comlad.aggregation import (
+    SAMPLE_COUNT,
+    Aggregation,
+    Context,
+    Metrics,
+    Weighting,
+    aggregate_buffers,
+    check_tolerance,
+    common_metrics,
+    is_sample_count,
+    tolerated_count,
+    trimmed_averages,
+)
+from comlad.config import Fraction, PositiveInt, Validated, invalid, require
+from comlad.errors import ConfigError, MessageError, RoundError
+from comlad.tensors import BUFFERS, is_buffer
+
+__all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
+
+_FLOATS, _INTEGERS = "f", "iub"  # numpy dtype kinds
+
+Arrays = Mapping[str, NDArray[Any]]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Trained:
+    """A client's validated model: its parameters minus the global ones, and its buffers."""
+
+    update: NDArray[np.floating]
+    buffers: Arrays
+
+
+class GlobalModel:
+    """The arrays of the global model: Q parameters, and buffers.
+
+    The aggregator sees only the parameters; see `is_buffer` and `aggregate_buffers`.
+    """
+
+    def __init__(self, arrays: Arrays, buffers: str = BUFFERS) -> None:
+        self._arrays = dict(arrays)
+        self._parameters: dict[str, slice] = {}  # the position of each array in an update
+        self._size = 0
+        for name, array in arrays.items():
+            if array.dtype.kind not in _FLOATS + _INTEGERS:
+                message = f"array {name!r} must contain floats or integers, but is {array.dtype}"
+                raise ConfigError(message, code="wrong-type")
+            if not is_buffer(name, array, buffers):
+                self._parameters[name] = slice(self._size, self._size + array.size)
+                self._size += array.size
+        if not self._size:
+            raise ConfigError("the model has only buffers and no parameters", code="missing")
+        widest = max(arrays[name].itemsize for name in self._parameters)
+        self._dtype = np.dtype(np.float32 if widest <= 4 else np.float64)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
+        """Validate the arrays of a reply, which are a model or its difference from the global one.
+
+        Raises:
+            MessageError: An array is missing or unknown, has the wrong shape or dtype, or is not
+                finite.
+        """
+        if missing := self._arrays.keys() - arrays.keys():
+            raise MessageError(f"array {min(missing)!r} is missing", code="missing")
+        if unknown := arrays.keys() - self._arrays.keys():
+            name = quoted(min(unknown))
+            raise MessageError(f"array {name} is not in the global model", code="unknown-name")
+        update, buffers = np.empty(self._size, self._dtype), {}
+        for name, current in self._arrays.items():
+            _check_like(name, sent := arrays[name], current)
+            if name in self._parameters:
+                values = update[self._parameters[name]]
+                values[:] = sent.ravel()
+                if not are_differences:
+                    values -= current.ravel()
+            else:
+                values = current + sent if are_differences else sent
+                values = buffers[name] = values.astype(current.dtype)
+            if not np.isfinite(values).all():
+                raise MessageError(f"array {name!r} contains infinity or NaN", code="not-finite")
+        return Trained(update, buffers)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def updated(
+        self, update: NDArray[np.float64], buffers: Sequence[Arrays], weights: NDArray[np.int64]
+    ) -> Arrays:
+        """Apply the aggregated update, and take the weighted median of the replies' buffers.
+
+        Raises RoundError if the result is not finite.
+        """
+        arrays = {}
+        for name, current in self._arrays.items():
+            if name in self._parameters:
+                new = current.ravel() + update[self._parameters[name]]
+            else:
+                new = aggregate_buffers(np.stack([each[name].ravel() for each in buffers]), weights)
+            arrays[name] = new.reshape(current.shape).astype(current.dtype)
+            if not np.isfinite(arrays[name]).all():
+                raise RoundError(f"array {name!r} would not be finite", code="not-finite")
+        return arrays
+
+
+@dataclass(eq=False)
+class RobustAveraging(Validated):
+    """The replies of one round, and the aggregation of their models and metrics.
+
+    Call `start`, then `accept` or `reject` for each reply, then `next_model` and `average_metrics`.
+    With weights, call `record_sample_count` before `accept`. Replies may arrive in any order.
+
+    `noun` is the framework's word for a client, and `certified` is the argument `samples` of
+    `comlad.flower.RobustStrategy`, which also describes the other arguments and their errors.
+    """
+
+    aggregation: Aggregation
+    f: int | float
+    warn: Callable[[str], None]
+    noun: str
+    is_weighted: bool = False
+    certified: Mapping[Any, int] | None = None
+    cap: Fraction | None = None
+    quorum: PositiveInt | None = None
+    rng: Generator | int | None = None
+
+    def __post_init__(self) -> None:
+        check_tolerance("f", self.f)
+        Validated.__post_init__(self)
+        certified = self.certified
+        for key, value in (("samples", certified), ("cap", self.cap)):
+            if value is not None and not self.is_weighted:
+                raise ConfigError(f"{key} requires sample weights", key=key, code="conflict")
+        for client, count in (certified or {}).items():
+            hint = f"check the entry for {client!r}"
+            require(is_sample_count(count), "samples", count, f"must be {SAMPLE_COUNT}", hint)
+        self._certified = {client: int(count) for client, count in (certified or {}).items()}
+        self._rng = np.random.default_rng(self.rng)
+        self._reported: dict[Any, int] = {}  # the first count that each client reported
+        self._warnings: list[str] = []  # the previous round's warnings about weights
+        self._previous: NDArray[np.float64] | None = None  # the previous aggregate
+        self.start(())
+        if self.is_weighted:
+            self.aggregation.check_weighted()
+            self._weighting().check(self.aggregation, "f")
+
+    def start(self, sampled: Collection[Any]) -> None:
+        """Start a round with these clients; more may be added to `sampled` later."""
+        self.sampled = set(sampled)
+        self.accepted: dict[Any, Metrics] = {}
+        self._trained: dict[Any, Trained] = {}
+        self._rejected: set[Any] = set()
+
+    def record_sample_count(self, client: Any, count: Any, key: str) -> None:
+        """Record the sample count that a client reports under `key`; only its first count is used.
+
+        Raises:
+            MessageError: The client is not certified, or the count is missing or invalid.
+        """
+        if self._certified and client not in self._certified:
+            raise MessageError(f"the {self.noun} is not listed in `samples`", code="unexpected")
+        if count is None:
+            raise MessageError(f"{key}, the number of samples, is missing", key=key, code="missing")
+        if not is_sample_count(count):
+            found = reprlib.repr(count)
+            raise MessageError(f"{key} must be {SAMPLE_COUNT}, but is {found}", key=key)
+        self._reported.setdefault(client, int(count))
+
+    def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
+        """Keep a validated reply, unless the client has already replied."""
+        if client not in self.accepted and client not in self._rejected:
+            self.accepted[client] = metrics
+            if trained is not None:
+                self._trained[client] = trained
+
+    def reject(self, client: Any, reason: MessageError) -> None:
+        """Warn about a malformed reply, and count its client as Byzantine."""
+        self.warn(f"the reply of {self.noun} {client} is rejected: {reason}")
+        if client not in self.accepted:  # an accepted vector must not lower f
+            self._rejected.add(client)
+
+    def next_model(self, model: GlobalModel) -> Arrays | None:
+        """The next global model; None, after a warning, if the model must stay unchanged."""
+        try:
+            return self._next_model(model)
+        except RoundError as error:
+            self.warn(f"the model does not change: {error}")
+            return None
+
+    def common_metrics(self) -> list[tuple[Metrics, int]]:
+        """Each client's metrics and weight, limited to the metrics of all honest clients."""
+        if sum(self._weighting().weights[client] for client in self.accepted) >= 2**63:
+            return []
+        weights, f = self._weights()
+        reports = [self.accepted[client] for client in sorted(self.accepted)]
+        return [(each, int(weights[i])) for i, each in common_metrics(reports, weights, f).items()]
+
+    def average_metrics(self) -> dict[str, float | list[float]] | None:
+        """The trimmed mean of each common metric; None if there are no reports."""
+        if not (common := self.common_metrics()):
+            return None
+        (reports, kept), (weights, f) = zip(*common, strict=True), self._weights()
+        left_out = int(weights.sum()) - sum(kept)
+        return trimmed_averages(reports, np.array(kept), max(f - left_out, 0))
+
+    def _shortfall(self) -> str | None:
+        """The reason why this round cannot be aggregated; None if it can."""
+        n, sampled = len(self.accepted), len(self.sampled)
+        if n < (quorum := self.quorum or sampled // 2 + 1):
+            return f"{n} of {sampled} replies were accepted, but the quorum is {quorum}"
+        if not self.is_weighted:
+            if self.f and not tolerated_count(self.f, sampled):
+                return f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s; increase f"
+            return self.aggregation.shortfall(n, self._weights_and_f()[1])
+        weighting = self._weighting()
+        if (reason := weighting.shortfall(self.aggregation, "f")) is not None:
+            return reason
+        previous, self._warnings = self._warnings, weighting.warnings(self.aggregation)
+        for warning in self._warnings:
+            if warning not in previous:
+                self.warn(warning)
+        weights, f = self._weights()
+        return self.aggregation.sample_shortfall(int(weights.sum()), f)
+
+    def _weights_and_f(self) -> tuple[NDArray[np.int64], int]:
+        """The weights of the accepted replies, and the f that the aggregator receives."""
+        weights, f = self._weights()
+        if self.is_weighted:
+            return weights, f
+        # Missing clients may be honest, so they lower f only as far as the aggregator requires.
+        missing = len(self.sampled) - len(weights) - len(self._rejected)
+        return weights, self.aggregation.largest_f(len(weights), f, max(f - missing, 0))
+
+    def _next_model(self, model: GlobalModel) -> Arrays:
+        if (reason := self._shortfall()) is not None:
+            raise RoundError(reason, code="too-few-replies")
+        clients, aggregation = sorted(self.accepted), self.aggregation
+        weights, f = self._weights_and_f()
+        buffers = [self._trained[client].buffers for client in clients]
+        first = self._trained[clients[0]].update
+        updates = np.empty((len(clients), len(first)), first.dtype)
+        for row, client in zip(updates, clients, strict=True):  # np.stack would double the memory
+            row[:] = self._trained.pop(client).update
+        used = weights if self.is_weighted else None
+        context = Context(f, self._rng, tuple(clients), self._previous, used)
+        with np.errstate(over="ignore", invalid="ignore"):
+            try:
+                aggregate = aggregation(updates, context)
+            except ConfigError as error:  # for example, the trusted device did not reply
+                raise RoundError(str(error)) from error
+        arrays = model.updated(aggregate, buffers, weights)
+        if aggregation.uses_previous:
+            self._previous = aggregate
+        return arrays
+
+    def _weights(self) -> tuple[NDArray[np.int64], int]:
+        """The weights of the accepted replies, and the weight that may be Byzantine."""
+        weighting = self._weighting()
+        return weighting.of_devices(sorted(self.accepted)), weighting.byzantine(self._rejected)
+
+    def _weighting(self) -> Weighting:
+        if not self.is_weighted:
+            return Weighting.of(dict.fromkeys(self.sampled, 1), self.f)
+        reported, f = {i: self._reported[i] for i in self.sampled if i in self._reported}, self.f
+        if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
+            f = max(f - len(self._rejected - reported.keys()), 0)
+        return Weighting.of(reported, f, self._certified, self.cap, noun=self.noun)
+
+
+def read_array(name: str, sent: Any) -> NDArray[Any]:
+    """Read a `flwr.app.Array` without copying it; raises MessageError if it is malformed.
+
+    `numpy.load` would first allocate whatever size the header claims.
+    """
+    array = f"array {quoted(name)}"
+    if sent.stype != "numpy.ndarray":
+        message = f"{array} is serialized as {quoted(sent.stype)}, expected 'numpy.ndarray'"
+        raise MessageError(message, code="wrong-type")
+    file = BytesIO(sent.data)
+    try:
+        if (version := npy.read_magic(file)) != (1, 0):
+            raise ValueError(f"version {version}, expected (1, 0)")
+        shape, is_fortran, dtype = npy.read_array_header_1_0(file)
+        if dtype.kind not in "fiub":  # an object array would read the bytes as pointers
+            raise ValueError(f"dtype {dtype} is not numeric")
+        if (size := len(sent.data) - file.tell()) != prod(shape) * dtype.itemsize:
+            raise ValueError(f"shape {reprlib.repr(shape)} does not match {size} bytes of data")
+        return np.ndarray(shape, dtype, sent.data, file.tell(), order="F" if is_fortran else "C")
+    except Exception as error:  # the header is parsed as Python, which can fail in many ways
+        raise MessageError(f"{array} is not a valid .npy file: {quoted(str(error))}") from error
+
+
+def check_buffers(buffers: str) -> None:
+    """Raise ConfigError unless the value is a regular expression."""
+    try:
+        re.compile(buffers)
+    except (re.error, TypeError) as error:
+        raise invalid("buffers", buffers, "must be a regular expression", str(error)) from error
+
+
+def quoted(text: str) -> str:
+    """Quote, escape and truncate a client's text for a log line."""
+    return repr(text if len(text) <= 200 else f"{text[:200]}…")
+
+
+def _check_like(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
+    if sent.shape != current.shape:
+        message = f"array {name!r} has shape {reprlib.repr(sent.shape)}, expected {current.shape}"
+        raise MessageError(message, code="wrong-size")
+    if sent.dtype.kind not in (_FLOATS if current.dtype.kind in _FLOATS else _INTEGERS):
+        message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
+        raise MessageError(message, code="wrong-type")
