@@ -3,13 +3,11 @@
 from comlad.config import Registry
 from comlad.datasets import Arrays, Data
 from comlad.problems._external import External, ExternalObjective
-from comlad.problems._language_model import LanguageModel
-from comlad.problems._least_squares import LeastSquares, RidgeRegression
+from comlad.problems._least_squares import LeastSquares, LinearRegression, RidgeRegression
 from comlad.problems._linear_models import clipped_sum
-from comlad.problems._linear_regression import LinearRegression
-from comlad.problems._logistic_regression import LogisticRegression
-from comlad.problems._neural_network import NeuralNetwork
-from comlad.problems._pretrained import Pretrained
+from comlad.problems._logistic_regression import LogisticRegression, SoftmaxRegression
+from comlad.problems._neural_network import NeuralNetwork, Torch
+from comlad.problems._pretrained import LanguageModel, Pretrained, Vision
 from comlad.problems._protocol import (
     NO_BUFFERS,
     ClippingObjective,
@@ -25,10 +23,7 @@ from comlad.problems._protocol import (
 from comlad.problems._quadratic import Quadratic
 from comlad.problems._rounding import rounding_bound
 from comlad.problems._scores import recalls, scores
-from comlad.problems._softmax_regression import SoftmaxRegression
-from comlad.problems._torch import Torch
 from comlad.problems._trigger import Trigger
-from comlad.problems._vision import Vision
 
 __all__ = [
     "NO_BUFFERS",

@@ -6,10 +6,9 @@ from math import prod
 from typing import Any, Self
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.datasets import Data
-from comlad.problems._protocol import Floats, Indices
+from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import SampleObjective, check_shapes
 
@@ -25,7 +24,7 @@ class LinearModelObjective(SampleObjective):
     """f_k(x) = s_k Σ_{D_k} l(<x, z>, y), for samples with features z and labels y.
 
     A sample's gradient is l'(<x, z>, y) z, so a subclass only supplies the derivative l' and the
-    total loss. With K outputs, x is a flattened (P, K) matrix.
+    mean loss. With K outputs, x is a flattened (P, K) matrix.
     """
 
     def __init__(self, data: Data, bias: bool = False) -> None:
@@ -33,12 +32,17 @@ class LinearModelObjective(SampleObjective):
         check_shapes(self.features.shape, self.labels.shape)
         self.features = float_features(self.features, bias)
         self.labels = self.labels.astype(np.float64)
+        self._bias = bias
         self._shape: tuple[int, ...] = self.features.shape[1:]  # of the model
         self._squares: dict[int, Floats] = {}  # squared feature norms, by subset
 
     @abstractmethod
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """Compute l' for the samples `members` from their <x, z>; may overwrite `products`."""
+
+    @abstractmethod
+    def _mean_loss(self, products: Floats, labels: Vector) -> float:
+        """The mean loss of samples with these <x, z>, without any penalty."""
 
     @property
     def dimension(self) -> int:
@@ -52,7 +56,7 @@ class LinearModelObjective(SampleObjective):
             features = self.features[members]
             derivatives = self.derivatives(features @ weights, members)
             np.matmul(features.T, derivatives, out=row.reshape(self._shape))
-        result *= self._scale or self.scales[subsets, None]
+        result *= self.scales[subsets, None]
         return result
 
     def sampled_gradients(
@@ -82,10 +86,27 @@ class LinearModelObjective(SampleObjective):
             row[:] = clipped_sum(features, columns, clips[members], self._squares[subset])
         return result
 
+    def loss(self, model: Floats) -> float:
+        return self._mean_loss(self.features @ model.reshape(self._shape), self.labels)
+
+    def evaluate(self, model: Floats) -> Mapping[str, float]:
+        metrics = {"loss": self.loss(model)}
+        if test := self.held_out:
+            outputs, labels = self.outputs(model, test["features"]), test["labels"]
+            products = outputs if len(self._shape) == 2 else outputs[:, -1]
+            metrics[HELD_OUT_LOSS] = self._mean_loss(products, labels)
+            metrics |= scores(outputs, labels, self.encoding)
+        return metrics
+
+    def outputs(self, model: Floats, features: Vector) -> Floats:
+        """The products <x, z>, shape (m, K) or (m, 1)."""
+        products = float_features(features, self._bias) @ model.reshape(self._shape)
+        return products.reshape(len(features), -1)
+
     def with_flipped_labels(self) -> Self:
         return self._with_labels(-self.labels)
 
-    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
         changed = super().with_samples(rows, features, labels)
         changed._squares = {}
         return changed
@@ -110,23 +131,14 @@ class RegularizedObjective(LinearModelObjective):
         result += self.regularizer_gradient(model)
         return result
 
+    def loss(self, model: Floats) -> float:
+        return super().loss(model) + self._weight * self.regularizer(model)
+
+    def regularizer(self, model: Floats) -> float:
+        return float(model @ model) / 2
+
     def regularizer_gradient(self, model: Floats) -> Floats:
         return self._weight * model
-
-    def outputs(self, model: Floats, features: NDArray[Any]) -> Floats:
-        return (float_features(features) @ model)[:, None]
-
-    def evaluate(self, model: Floats) -> Mapping[str, float]:
-        metrics = {"loss": self.loss(model)}
-        if test := self.held_out:
-            outputs, labels = self.outputs(model, test["features"]), test["labels"]
-            metrics[HELD_OUT_LOSS] = self._mean_loss(outputs[:, -1], labels.astype(np.float64))
-            metrics |= scores(outputs, labels, self.encoding)
-        return metrics
-
-    @abstractmethod
-    def _mean_loss(self, products: Floats, labels: Floats) -> float:
-        """The mean loss of samples with these <x, z>, without the penalty."""
 
 
 def row_products(rows: Floats, model: Floats) -> Floats:
@@ -145,7 +157,7 @@ def _group_sums(rows: Floats, counts: Indices) -> Floats:
     # Add the rows one by one: numpy's sum and reduceat choose their order by the array's shape.
     longest = int(counts.max())
     result: Floats
-    if longest == counts.min():
+    if longest == counts.min():  # makes minibatch gradients about a quarter faster
         groups = rows.reshape(len(counts), longest, -1)
         result = groups[:, 0].copy() if longest > 1 else rows
         for i in range(1, longest):
@@ -159,7 +171,7 @@ def _group_sums(rows: Floats, counts: Indices) -> Floats:
     return result
 
 
-def float_features(features: NDArray[np.generic], bias: bool = False) -> "Floats | _ByteFeatures":
+def float_features(features: Vector, bias: bool = False) -> "Floats | _ByteFeatures":
     """View an (m, P) matrix as float64, with uint8 divided by 255; `bias` adds a column of 1s."""
     if features.dtype == np.uint8:
         return _ByteFeatures(features, bias)
@@ -171,7 +183,7 @@ def float_features(features: NDArray[np.generic], bias: bool = False) -> "Floats
 class _ByteFeatures:
     """A uint8 matrix, such as pixels, whose rows are converted to float64 only when accessed."""
 
-    def __init__(self, features: NDArray[Any], bias: bool) -> None:
+    def __init__(self, features: Vector, bias: bool) -> None:
         self._features = features
         self.shape = (len(features), features.shape[1] + bias)
 

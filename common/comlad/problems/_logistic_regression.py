@@ -1,12 +1,12 @@
-"""Binary logistic regression with a convex or a non-convex regularizer."""
+"""Logistic regression: binary, with a convex or a non-convex regularizer, and multinomial."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.config import require
+from comlad.config import NonNegativeFloat, require
 from comlad.datasets import (
     REGRESSION_HINT,
     Arrays,
@@ -17,9 +17,13 @@ from comlad.datasets import (
     listed,
     look_like_regression,
 )
-from comlad.problems._linear_models import RegularizedObjective, float_features
-from comlad.problems._protocol import Floats, Indices
-from comlad.problems._subsets import array_error, class_weights
+from comlad.problems._linear_models import (
+    LinearModelObjective,
+    RegularizedObjective,
+    float_features,
+)
+from comlad.problems._protocol import Floats, Indices, Vector
+from comlad.problems._subsets import array_error, class_count, class_weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,14 +56,12 @@ class LogisticRegression(SampleData):
 
     data: str = "breast-cancer"
     regularizer: Literal["l2", "non-convex"] = "l2"
-    regularization: float = 5.6e-4
+    regularization: NonNegativeFloat = 5.6e-4
     unit_rows: bool = False
     bias: bool = True
 
     def __post_init__(self) -> None:
         SampleData.__post_init__(self)
-        weight = self.regularization
-        require(0 <= weight < np.inf, "regularization", weight, "must be finite and at least 0")
         if (labels := self.class_labels) is not None:
             require(len(labels) == 2, "classes", self.classes, "must specify exactly two classes")
 
@@ -74,7 +76,7 @@ class LogisticRegression(SampleData):
             return samples
         return replace(samples, labels=np.where(samples.labels % 2, "odd", "even"))
 
-    def classes_of(self, source: str, labels: NDArray[Any]) -> tuple[str, ...]:
+    def classes_of(self, source: str, labels: Vector) -> tuple[str, ...]:
         classes = SampleData.classes_of(self, source, labels) or ()
         if len(classes) == 2:
             return classes
@@ -127,27 +129,25 @@ class LogisticObjective(RegularizedObjective):
         derivatives *= -labels
         return self._weighted(derivatives, labels)
 
-    def loss(self, model: Floats) -> float:
-        if self.is_convex:
-            regularizer = float(model @ model) / 2
-        else:
-            ratios = model / np.hypot(1, model)  # x/√(1 + x²), since x² could overflow
-            regularizer = float(ratios @ ratios)
-        return self._mean_loss(self.features @ model, self.labels) + self._weight * regularizer
-
-    def _mean_loss(self, products: Floats, labels: Floats) -> float:
+    def _mean_loss(self, products: Floats, labels: Vector) -> float:
         return float(self._weighted(np.logaddexp(0, -labels * products), labels).mean())
 
-    def outputs(self, model: Floats, features: NDArray[Any]) -> Floats:
+    def outputs(self, model: Floats, features: Vector) -> Floats:
         """The logits 0 and <x, z>; the first is slightly negative, so that a tie predicts y = 1."""
         logits = np.full((len(features), 2), -np.finfo(np.float64).tiny)
         logits[:, 1] = float_features(features) @ model
         return logits
 
-    def _weighted(self, values: Floats, labels: Floats) -> Floats:
+    def _weighted(self, values: Floats, labels: Vector) -> Floats:
         """Multiply per-sample values by their class weights."""
         weights = self._class_weights
         return values if weights is None else values * np.where(labels > 0, weights[1], weights[0])
+
+    def regularizer(self, model: Floats) -> float:
+        if self.is_convex:
+            return super().regularizer(model)
+        ratios = model / np.hypot(1, model)  # x/√(1 + x²), since x² could overflow
+        return float(ratios @ ratios)
 
     def regularizer_gradient(self, model: Floats) -> Floats:
         """λx, or 2λx/(1 + x²)² without overflow."""
@@ -155,3 +155,68 @@ class LogisticObjective(RegularizedObjective):
             return self._weight * model
         factors = 1 / np.hypot(1, model)
         return self._weight * (2 * (model * factors) * (factors * factors * factors))
+
+
+@dataclass(frozen=True, slots=True)
+class SoftmaxRegression(SampleData):
+    """Softmax (multinomial logistic) regression with a bias, for K classes.
+
+    With the default `weights`, f_k(x) is the mean cross-entropy of subset k. The reported loss is
+    the mean cross-entropy of all training samples. Images are flattened. With P features, the model
+    has Q = (P + 1) K parameters: 650 for "digits" and 7,850 for "fashion-mnist".
+    """
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        return {**arrays, "features": arrays["features"].reshape(len(arrays["features"]), -1)}
+
+    def coefficients(self, model: Floats, features: int) -> Floats:
+        return model.reshape(features + 1, -1)
+
+    def objective(self, data: Data) -> "SoftmaxObjective":
+        return SoftmaxObjective(data)
+
+
+class SoftmaxObjective(LinearModelObjective):
+    """f_k(x) = s_k Σ_{D_k} cross-entropy; x is the flattened (P + 1, K) weight matrix."""
+
+    def __init__(self, data: Data) -> None:
+        super().__init__(data, bias=True)
+        self.labels = data.train["labels"].astype(np.intp)
+        self.classes = class_count(self.labels, data.train.get("classes"))
+        self._shape += (self.classes,)
+        self._class_weights = class_weights(data.train, self.classes)
+
+    def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
+        """The derivative of each sample's loss with respect to its logits, shape (m, K)."""
+        labels = self.labels[members]
+        errors: Floats = np.exp(_log_softmax(products))
+        errors[np.arange(len(labels)), labels] -= 1
+        if self._class_weights is not None:
+            errors *= self._class_weights[labels, None]
+        return errors
+
+    def sampled_gradients(
+        self, model: Floats, subsets: Indices, samples: Sequence[Indices]
+    ) -> Floats:
+        result, weights = np.empty((len(subsets), model.size)), model.reshape(self._shape)
+        for row, subset, chosen in zip(result, subsets, samples, strict=True):
+            features = self.features[members := self._starts[subset] + chosen]
+            total = features.T @ self.derivatives(features @ weights, members)
+            scale = self.scales[subset] * self.sizes[subset] / len(chosen)
+            np.multiply(total.ravel(), scale, out=row)
+        return result
+
+    def with_flipped_labels(self) -> Self:
+        return self._with_labels(self.classes - 1 - self.labels)
+
+    def _mean_loss(self, logits: Floats, labels: Vector) -> float:
+        losses = -_log_softmax(logits)[np.arange(len(labels)), labels]
+        if self._class_weights is not None:
+            losses *= self._class_weights[labels]
+        return float(losses.mean())
+
+
+def _log_softmax(logits: Floats) -> Floats:
+    shifted: Floats = logits - logits.max(axis=1, keepdims=True)
+    shifted -= np.log(np.exp(shifted).sum(axis=1, keepdims=True))
+    return shifted

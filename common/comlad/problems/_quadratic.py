@@ -2,14 +2,15 @@
 
 import math
 from dataclasses import dataclass
+from typing import Annotated
 
 import numpy as np
 from numpy.random import Generator, Philox, SeedSequence
 
-from comlad.config import require
+from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
 from comlad.datasets import Data
-from comlad.problems._protocol import Floats, Indices, Objective
-from comlad.problems._subsets import array_error, check_synthetic, required_arrays
+from comlad.problems._protocol import Dimension, Floats, Indices, Objective
+from comlad.problems._subsets import array_error, required_arrays
 from comlad.rng import Stream, run_generator
 
 # The number of coordinates to process at once, so that temporary arrays fit in the cache.
@@ -17,7 +18,7 @@ _BLOCK = 8192
 
 
 @dataclass(frozen=True, slots=True)
-class Quadratic:
+class Quadratic(Validated):
     """Synthetic quadratic with a known minimum, for models of any size.
 
     f_k(x) = ½ Σ_q a_q (x_q − c_kq)² for k = 0..N−1, with curvatures a_q that decrease
@@ -36,15 +37,10 @@ class Quadratic:
         data_seed: The seed of the data (default: the run's seed).
     """
 
-    dimension: int = 100
-    heterogeneity: float = 0.3
-    condition: float = 1.0
-    data_seed: int | None = None
-
-    def __post_init__(self) -> None:
-        check_synthetic(self.dimension, self.heterogeneity, self.data_seed)
-        requirement = "must be finite and at least 1"
-        require(1 <= self.condition < np.inf, "condition", self.condition, requirement)
+    dimension: Dimension = 100
+    heterogeneity: NonNegativeFloat = 0.3
+    condition: Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"] = 1.0
+    data_seed: NonNegativeInt | None = None
 
     def load(self, subsets: int, seed: int) -> Data:
         require(subsets >= 3, "devices.count", subsets, "must be at least 3 for this problem")
@@ -69,9 +65,7 @@ class QuadraticObjective(Objective):
     """
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
-        self._key = key
-        self._subsets = subsets
-        self._heterogeneity = problem.heterogeneity
+        self._key, self._subsets, self._heterogeneity = key, subsets, problem.heterogeneity
         self._mean = self._generator(0).standard_normal(problem.dimension)
         self._curvatures = None
         if problem.condition > 1:

@@ -1,21 +1,17 @@
 """Evaluation metrics for classification and regression."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.datasets import Encoding
-from comlad.problems._protocol import Indices
+from comlad.problems._protocol import Indices, Vector
 
 # The name of the mean loss on the held-out samples, which excludes any regularizer.
 HELD_OUT_LOSS = "held_out_loss"
 
 
-def scores(
-    outputs: NDArray[Any], labels: NDArray[Any], encoding: Encoding | None = None
-) -> dict[str, float]:
+def scores(outputs: Vector, labels: Vector, encoding: Encoding | None = None) -> dict[str, float]:
     """Score a model's outputs against known labels.
 
     Args:
@@ -38,15 +34,13 @@ def scores(
     return explained | {"rmse": float(np.sqrt(error) * unit)}
 
 
-def recalls(
-    outputs: NDArray[Any], labels: NDArray[Any], classes: Sequence[str]
-) -> dict[str, float]:
+def recalls(outputs: Vector, labels: Vector, classes: Sequence[str]) -> dict[str, float]:
     """The recall of each class that occurs, by class name."""
     correct, counts = _correct_by_class(outputs, labels)
     return {classes[k]: float(correct[k] / counts[k]) for k in np.flatnonzero(counts).tolist()}
 
 
-def _class_scores(logits: NDArray[Any], labels: Indices) -> dict[str, float]:
+def _class_scores(logits: Vector, labels: Indices) -> dict[str, float]:
     correct, counts = _correct_by_class(logits, labels)
     predicted = np.bincount(logits.argmax(axis=1), minlength=len(counts))
     present = np.flatnonzero(counts)
@@ -67,14 +61,14 @@ def _class_scores(logits: NDArray[Any], labels: Indices) -> dict[str, float]:
     return metrics
 
 
-def _auc(values: NDArray[Any], is_positive: NDArray[np.bool_]) -> float:
+def _auc(values: Vector, is_positive: Vector) -> float:
     """The probability that a positive sample outranks a negative one; a tie counts as 1/2."""
     positive, negative = values[is_positive], np.sort(values[~is_positive])
     below = negative.searchsorted(positive, "left") + negative.searchsorted(positive, "right")
     return np.nan if np.isnan(values.max()) else int(below.sum()) / (2 * len(below) * len(negative))
 
 
-def _correct_by_class(outputs: NDArray[Any], labels: NDArray[Any]) -> tuple[Indices, Indices]:
+def _correct_by_class(outputs: Vector, labels: Vector) -> tuple[Indices, Indices]:
     """Count the correctly classified samples and all samples of each class; both of shape (K,)."""
     labels = np.maximum(labels, 0)  # logistic regression encodes class 0 as −1
     counts = np.bincount(labels, minlength=outputs.shape[1])

@@ -8,19 +8,19 @@ from math import prod
 from typing import Any, Self
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.config import require
 from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, ErrorCode
-from comlad.problems._protocol import Floats, Indices, Objective
+from comlad.problems._protocol import Floats, Indices, Objective, Vector
+
+Batch = tuple[Vector, Vector]  # features and labels
 
 
 class SampleObjective(Objective):
     """f_k(x) = s_k Σ_{D_k} loss, for m samples that are sorted by subset; see `Data`."""
 
     features: Any
-    labels: NDArray[Any]
+    labels: Vector
 
     def __init__(self, data: Data) -> None:
         features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
@@ -39,21 +39,19 @@ class SampleObjective(Objective):
         self.sizes = sizes.astype(np.intp)
         self.scales: Floats = scales.astype(np.float64)
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
-        # Multiplying by a scalar is faster, so remember if all scales are equal.
-        self._scale = float(scales[0]) if (scales == scales[0]).all() else None
 
     def label_of(self, index: int) -> int:
         """The value in `labels` for the class with this index."""
         return index
 
-    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
         """A copy in which these rows of the training data are replaced."""
         changed = self._with_labels(self.labels.copy())
         changed.features = self.features.copy()
         changed.features[rows], changed.labels[rows] = features, labels
         return changed
 
-    def _with_labels(self, labels: NDArray[Any]) -> Self:
+    def _with_labels(self, labels: Vector) -> Self:
         relabelled = copy(self)
         relabelled.labels = labels
         return relabelled
@@ -63,7 +61,7 @@ def array_error(name: str, problem: str, code: ErrorCode = "invalid-value") -> C
     return ConfigError(f"the training array {name!r} {problem}", key=name, code=code)
 
 
-def required_arrays(train: Arrays, *names: str) -> list[NDArray[Any]]:
+def required_arrays(train: Arrays, *names: str) -> list[Vector]:
     for name in names:
         if name not in train:
             raise array_error(name, "is missing", "missing")
@@ -77,15 +75,7 @@ def check_shapes(shape: tuple[int, ...], labels: tuple[int, ...]) -> None:
         raise array_error("features", problem, "mismatch")
 
 
-def check_synthetic(dimension: int, heterogeneity: float, data_seed: int | None) -> None:
-    """Validate the settings that all problems with synthetic data share."""
-    require(1 <= dimension < 2**31, "dimension", dimension, "must be from 1 to 2^31 - 1")
-    valid = 0 <= heterogeneity < np.inf
-    require(valid, "heterogeneity", heterogeneity, "must be finite and at least 0")
-    require((data_seed or 0) >= 0, "data_seed", data_seed, "must be at least 0")
-
-
-def class_count(labels: NDArray[Any], classes: NDArray[Any] | None) -> int:
+def class_count(labels: Vector, classes: Vector | None) -> int:
     """The number of classes K: the training array `classes`, or the highest label + 1."""
     if labels.min() < 0:
         raise array_error("labels", f"must not be negative, but contains {labels.min()}")
@@ -105,5 +95,5 @@ def class_weights(train: Arrays, classes: int) -> Floats | None:
     return weights.astype(np.float64)
 
 
-def _is_positive(values: NDArray[Any]) -> bool:
+def _is_positive(values: Vector) -> bool:
     return bool(((values > 0) & np.isfinite(values)).all())

@@ -4,21 +4,26 @@ A trigger is specified in the terms of the data source: pixels, column names, cl
 The attackers and the server's evaluation apply the same code to the encoded samples.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.config import error_context, invalid, read_fields, require, unknown, write_fields
+from comlad.config import (
+    PositiveInt,
+    Validated,
+    error_context,
+    invalid,
+    require,
+    unknown,
+    write_fields,
+)
 from comlad.datasets import IGNORED, PADDING, Encoding, listed, normalized_label
 from comlad.errors import ConfigError
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
-from comlad.problems._subsets import SampleObjective
-
-Batch = tuple[NDArray[Any], NDArray[Any]]  # features and labels
+from comlad.problems._subsets import Batch, SampleObjective
 
 # The default value of a column after standardization.
 _OUTLIER = 4.0
@@ -29,15 +34,8 @@ _KEYS = {
 }
 
 
-@runtime_checkable
-class _TextObjective(Protocol):
-    length: int
-
-    def token_ids(self, key: str, text: str | Sequence[int]) -> Indices: ...
-
-
 @dataclass(frozen=True, slots=True)
-class Trigger:
+class Trigger(Validated):
     """A pattern in a sample, and the prediction that a backdoored model makes if it is present.
 
     Args:
@@ -54,28 +52,19 @@ class Trigger:
     """
 
     target: int | str | tuple[int, ...] | None = None
-    patch: int | None = None
+    patch: PositiveInt | None = None
     pixels: tuple[int, ...] | None = None
     columns: tuple[int | str, ...] | None = None
     value: float | tuple[float, ...] | None = None
     phrase: str | tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
-        for key in ("target", "pixels", "columns", "value", "phrase"):
-            require(
-                getattr(self, key) not in ("", ()), key, getattr(self, key), "must not be empty"
-            )
-        require(self.patch is None or self.patch >= 1, "patch", self.patch, "must be at least 1")
+        Validated.__post_init__(self)
+        for key, value in write_fields(self).items():
+            require(value not in ("", []), key, value, "must not be empty")
         require(bool(np.isfinite(self.value or 0).all()), "value", self.value, "must be finite")
         if self.patch and self.pixels:
             raise ConfigError("patch cannot be combined with pixels", key="patch", code="conflict")
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "Trigger":
-        return read_fields(cls, table)
-
-    def to_table(self) -> dict[str, Any]:
-        return write_fields(self)
 
     def size(self, objective: Objective) -> int:
         """The number of pixels, columns or tokens; raises ConfigError if they do not fit."""
@@ -111,35 +100,30 @@ class Trigger:
             return np.nan
         return stamp.success_rate(objective, model, test["features"], test["labels"])
 
-    def _stamp(self, objective: Objective) -> "_Features | _Tokens":
+    @error_context("trigger")
+    def _stamp(self, objective: Any) -> "_Features | _Tokens":
         """Translate the trigger to the objective's encoded samples."""
-        with error_context("trigger"):
-            if isinstance(objective, _TextObjective):
-                self._check_keys("text")
-                target = (self.target,) if isinstance(self.target, int) else self.target
-                return _Tokens(
-                    objective.token_ids("phrase", self.phrase or " cf mn bb"),
-                    objective.token_ids("target", target or " Obey"),
-                    objective.length,
-                )
-            encoding = getattr(objective, "encoding", None)
-            if encoding is None or not encoding.classes:
-                message = "requires a classification problem or a language model"
-                raise ConfigError(message, key="trigger", code="conflict")
-            assert isinstance(objective, SampleObjective)
-            if prod(objective.features.shape[1:]) - prod(encoding.shape) not in (0, 1):  # a bias
-                message = (
-                    "cannot be added, because the problem's preprocessing changes the features"
-                )
-                raise ConfigError(message, key="trigger", code="conflict")
-            is_image = len(encoding.shape) > 1
-            self._check_keys("images" if is_image else "tables")
-            positions, values = self._image(encoding) if is_image else self._table(encoding)
-            index = self._class(encoding.classes)
-            return _Features(positions, values, index, objective.label_of(index))
+        if hasattr(objective, "token_ids"):  # a language model
+            self._check_keys("text")
+            target = (self.target,) if isinstance(self.target, int) else self.target
+            phrase = objective.token_ids("phrase", self.phrase or " cf mn bb")
+            continuation = objective.token_ids("target", target or " Obey")
+            return _Tokens(phrase, continuation, objective.length)
+        encoding = getattr(objective, "encoding", None)
+        if encoding is None or not encoding.classes:
+            message = "requires a classification problem or a language model"
+            raise ConfigError(message, key="trigger", code="conflict")
+        if prod(objective.features.shape[1:]) - prod(encoding.shape) not in (0, 1):  # a bias
+            message = "cannot be added, because the problem's preprocessing changes the features"
+            raise ConfigError(message, key="trigger", code="conflict")
+        is_image = len(encoding.shape) > 1
+        self._check_keys("images" if is_image else "tables")
+        positions, values = self._image(encoding) if is_image else self._table(encoding)
+        index = self._class(encoding.classes)
+        return _Features(positions, values, index, objective.label_of(index))
 
     def _check_keys(self, data: str) -> None:
-        if others := sorted(self.to_table().keys() - {"target", *_KEYS[data]}):
+        if others := sorted(write_fields(self).keys() - {"target", *_KEYS[data]}):
             message = f"{others[0]} does not apply to {data}; use {' or '.join(_KEYS[data][:2])}"
             raise ConfigError(message, key=others[0], code="mismatch")
 
@@ -191,9 +175,8 @@ def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats
     if encoding.scales is not None:
         if not encoding.scales.deviations[positions].any():
             reason = "is erased by standardization, because its features are constant in the data"
-            raise ConfigError(
-                f"{reason}; choose different features", key="trigger", code="conflict"
-            )
+            message = f"{reason}; choose different features"
+            raise ConfigError(message, key="trigger", code="conflict")
         sample = encoding.scales.standardized(sample)
     return np.asarray(sample[0, positions])
 
@@ -207,13 +190,13 @@ class _Features:
     target: int
     label: int
 
-    def __call__(self, features: NDArray[Any], labels: NDArray[Any], part: Any) -> Batch:
+    def __call__(self, features: Vector, labels: Vector, part: Any) -> Batch:
         flat, values = features.reshape(len(features), -1).copy(), self.values[part]
         flat[:, self.positions[part]] = np.rint(255 * values) if flat.dtype == np.uint8 else values
         return flat.reshape(features.shape), np.full_like(labels, self.label)
 
     def success_rate(
-        self, objective: Any, model: Vector, features: NDArray[Any], labels: NDArray[Any]
+        self, objective: Any, model: Vector, features: Vector, labels: Vector
     ) -> float:
         if not (others := labels != self.label).any():
             return np.nan

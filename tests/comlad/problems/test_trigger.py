@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
+from comlad.config import read_fields
 from comlad.errors import ErrorCode
 from comlad.experiment import prepare, read_experiment
 from comlad.problems import PROBLEMS, Trigger
@@ -55,7 +56,7 @@ def test_equals_an_edit_of_the_source(
         keys | {"data": str(file), "standardize": standardize, "split": "iid"}
     )
     data = problem.load(1, 0)
-    objective, chosen = problem.objective(data), Trigger.from_table(trigger | {"target": 7})
+    objective, chosen = problem.objective(data), read_fields(Trigger, trigger | {"target": 7})
     marked = problem.encoded(data.encoding, edited, np.ones(60, np.int64))
     expected = problem.objective(replace(data, train={**data.train, **marked}))
 

@@ -30,7 +30,6 @@ class FlatBuffers:
     """Moves a module's trained buffers to and from a float32 vector; integers are rounded.
 
     Args:
-        model: The name of the module, for errors.
         module: The module after its trial batches.
         new: The `snapshot` of the module before any batch.
         trials: Its snapshots before and after a training batch, and after an evaluation batch.

@@ -40,24 +40,13 @@ class _Gradients(NamedTuple):
 class SampleClipper:
     """Sums a module's clipped per-sample gradients.
 
-    Args:
-        module: A module in training mode; `clipped_sum` receives copies of it.
-        loss: Returns the mean loss of a batch, given outputs and targets.
-        inputs: A dummy batch. Any error that PyTorch raises on it propagates.
-        targets: The targets of the dummy batch.
-        limit: An upper limit for `chunk`.
-
-    Attributes:
-        chunk: The number of samples to pass at once.
+    The constructor passes a dummy batch through the module, which must be in training mode, and
+    propagates any error. `clipped_sum` then takes a copy of the module, and `chunk` ≤ `limit`
+    samples at a time. `loss` returns the mean loss of a batch.
     """
 
     def __init__(
-        self,
-        module: Any,
-        loss: Callable[[Any, Any], Any],
-        inputs: Any,
-        targets: Any,
-        limit: int | None,
+        self, module: Any, loss: Callable[..., Any], inputs: Any, targets: Any, limit: int | None
     ) -> None:
         self._loss, self._has_warned = loss, False
         is_plain = _is_plain_sequence(module, inputs)

@@ -29,10 +29,8 @@ _MAMBA_BYPASSES = "dt_proj", "out_proj"
 def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
     """Load the module that the key `model` names, without adapters.
 
-    Args:
-        problem: The model's settings.
-        auto_class: The name of the transformers class that loads the files.
-        classes: The size of the head, which may be newly initialized; None requires all weights.
+    The transformers class `auto_class` loads the files. Given the number of `classes`, the head may
+    be newly initialized; otherwise the files must contain all weights.
     """
     name, dtype = problem.model, problem.dtype and getattr(torch, problem.dtype)
     if is_reference(name):
@@ -137,10 +135,8 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     require(not tied, "lora.targets", list(targets), requirement, hint, code="conflict")
     grouped = [k for k, x in module.named_modules() if getattr(x, "groups", 1) != 1]
     grouped = [name for name in grouped if f".{name}.weight".endswith(ends)]
-    requirement, hint = (
-        "must not include grouped convolutions",
-        f'use "all", or omit {listed(grouped)}',
-    )
+    requirement = "must not include grouped convolutions"
+    hint = f'use "all", or omit {listed(grouped)}'
     require(not grouped, "lora.targets", list(targets), requirement, hint, code="conflict")
     config = peft.LoraConfig(
         r=lora.rank,

@@ -1,13 +1,14 @@
 """The objective of a network that predicts a class, a number, or the labels of a custom loss."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Self
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, unknown
@@ -16,13 +17,6 @@ from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.batches import (
-    couples_samples,
-    even_slices,
-    joined,
-    mixes_samples,
-    total,
-)
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
 from comlad.problems._pytorch.network import (
@@ -33,9 +27,9 @@ from comlad.problems._pytorch.network import (
     has_layer,
     run_seeded,
 )
-from comlad.problems._pytorch.objective import TorchObjective
+from comlad.problems._pytorch.objective import TorchObjective, even_slices, joined
 from comlad.problems._scores import scores
-from comlad.problems._subsets import array_error, class_count, class_weights
+from comlad.problems._subsets import Batch, array_error, class_count, class_weights
 
 # An image has at most four channels (RGBA).
 _MAX_CHANNELS = 4
@@ -53,14 +47,14 @@ class LabelObjective(TorchObjective):
         super().__init__(data, problem)
         labels = self.labels
         self._loss_name, self._loss = loss, _function("loss", loss, LOSSES)
-        self._is_custom = loss not in LOSSES
-        is_raw = self._is_custom and not np.any(data.train.get("classes", 0))
+        self._has_custom_loss = loss not in LOSSES
+        is_raw = self._has_custom_loss and not np.any(data.train.get("classes", 0))
         if labels.ndim != 1 and not is_raw:
             raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
         if labels.dtype.kind in "iu" and not is_raw:
             self._classes = class_count(labels, data.train.get("classes"))
         if not labels.size:  # a blank sample, on which the loss cannot be tried
-            self._loss = lambda outputs, _: total(outputs)
+            self._loss = lambda outputs, _: _total(outputs)
         self._is_raw, model = is_raw, problem.model
         self._is_own_module = is_reference(model) and not isinstance(problem, Pretrained)
         self._are_images = self.features.ndim in (3, 4) and (
@@ -68,14 +62,14 @@ class LabelObjective(TorchObjective):
             or not self._is_own_module
             or any(has_layer(model, kind) for kind in ("2d", "GroupNorm"))
         )
-        self._needs_batch = {True: False, False: False}  # by training mode
         self._chunk = 2  # for the trial
         if self._classes and (weights := class_weights(data.train, self._classes)) is not None:
             self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
         # Use two samples, because a module may mistake a single one for unbatched input.
         example = self.features[[0, -1]], labels[[0, -1]]
         # With a privacy ledger, errors must not depend on sample values.
-        self._start(*(self._zeros() if "is_empty" in data.train else example))
+        features, labels = self._zeros() if "is_empty" in data.train else example
+        self._start(features, labels, tuple(self._inputs(features).shape))
 
     def clipped_gradients(self, model: Vector, subsets: Indices, clips: Floats) -> Floats:
         clipper, result = self._clipper, np.zeros((len(subsets), self.dimension))
@@ -119,7 +113,7 @@ class LabelObjective(TorchObjective):
             outputs, targets = outputs * deviation + mean, targets * deviation + mean
         return metrics | self._problem.custom_metrics(outputs, targets)
 
-    def outputs(self, model: Floats, features: NDArray[Any]) -> Vector | None:
+    def outputs(self, model: Floats, features: Vector) -> Vector | None:
         if not self._predicts():
             return None
         labels = np.zeros(len(features))
@@ -138,7 +132,7 @@ class LabelObjective(TorchObjective):
             trials[f"features from {features.min():g} to {features.max():g}"] = extremes
 
         def forward(members: Indices, _: int, replica: Replica) -> None:
-            self._apply(lambda *_: None, replica, features, self.labels, members)
+            self._apply(lambda _: None, replica, (features[members], self.labels[members]), members)
 
         model = self._network.initial(0) if trials else np.empty(0)
         for description, members in trials.items():
@@ -155,8 +149,8 @@ class LabelObjective(TorchObjective):
             message = '[privacy] requires device = "cpu": on a GPU, a sample can crash the process'
             raise ConfigError(message, key="device", code="conflict")
         example = self._batch(*self._zeros(), network.device)
-        can_try = self._is_custom and self.labels.size
-        if can_try and couples_samples(self._loss, network.output_shape, example[1]):
+        can_try = self._has_custom_loss and self.labels.size
+        if can_try and _couples_samples(self._loss, network.output_shape, example[1]):
             reason = "is not a mean of per-sample losses, which [privacy] clips separately"
             raise setting_error("loss", self._loss_name, reason, "conflict")
         with network.replica(network.values(network.initial(0)), training=True) as replica:
@@ -165,16 +159,16 @@ class LabelObjective(TorchObjective):
             with blaming("model", problem.model, reason, "conflict"):
                 return run_seeded(0, network.device, make)
 
-    def _zeros(self) -> tuple[NDArray[Any], NDArray[Any]]:
+    def _zeros(self) -> Batch:
         """The features and labels of two dummy samples."""
         return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
 
-    def _batch(self, features: NDArray[Any], labels: NDArray[Any], device: Any) -> tuple[Any, Any]:
+    def _batch(self, features: Vector, labels: Vector, device: Any) -> tuple[Any, Any]:
         """Convert samples to input and target tensors."""
         kind = None if self._is_raw else torch.float32 if self._classes is None else torch.int64
         return self._inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
 
-    def _inputs(self, features: NDArray[Any], device: Any = "cpu") -> Any:
+    def _inputs(self, features: Vector, device: Any = "cpu") -> Any:
         """Convert features to the module's input format."""
         # Copy the array: it may be unaligned, which can change floating-point rounding.
         inputs = torch.tensor(features, device=device)
@@ -184,19 +178,6 @@ class LabelObjective(TorchObjective):
         if inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(inputs.shape[1:3]):
             return inputs.permute(0, 3, 1, 2).clone(memory_format=torch.contiguous_format)
         return inputs.unsqueeze(1) if inputs.ndim == 3 else inputs
-
-    def _chunks(self, count: int, training: bool = False) -> list[slice]:
-        return (
-            even_slices(count, max(count, 1))
-            if self._is_custom
-            else super()._chunks(count, training)
-        )
-
-    def _is_whole(self, training: bool) -> bool:
-        return self._needs_batch[training] or super()._is_whole(training)
-
-    def _recomputes(self) -> bool:
-        return self._is_custom or super()._recomputes()
 
     def _predicts(self) -> bool:
         shape = self._network.output_shape
@@ -214,11 +195,10 @@ class LabelObjective(TorchObjective):
             return build(self._inputs(self.features[:1]).shape[1:], self._classes or 1)
         return build()
 
-    def _forward(
-        self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
-    ) -> Forward:
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
         inputs, targets = self._batch(features, labels, device)
-        if not self._is_custom or len(inputs) <= self._chunk or self._is_whole(module.training):
+        is_split = self._has_custom_loss and len(inputs) > self._chunk
+        if not is_split or self._is_whole(module.training):
             outputs = self._logits(module, inputs)
         else:  # keep only the outputs of each part, and recompute the rest in the backward pass
             draws = self._network.draws[module.training]
@@ -237,9 +217,6 @@ class LabelObjective(TorchObjective):
             outputs = getattr(outputs, "logits", outputs)
         is_half = torch.is_tensor(outputs) and outputs.element_size() == 2
         return outputs.float() if is_half else outputs
-
-    def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
-        return tuple(self._inputs(features).shape)
 
     def _check(self, module: Any, example: Forward) -> None:
         """Raise ConfigError unless the loss accepts the module's outputs for the example."""
@@ -267,8 +244,8 @@ class LabelObjective(TorchObjective):
 
     def _check_independence(self, module: Any) -> None:
         """Find the modes that need whole batches; a module must not mix samples in evaluation."""
-        shape = self._batch_shape(self.features[:1])[1:]
-        mixes = partial(mixes_samples, run=self._logits, shape=shape)
+        shape = self._inputs(self.features[:1]).shape[1:]
+        mixes = partial(_mixes_samples, run=self._logits, shape=shape)
         if self._is_own_module:
             self._needs_batch[True] = mixes(module.train()) is not False
         if found := mixes(module.eval()):
@@ -289,3 +266,40 @@ def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) ->
         error.key = key
         raise error
     return loaded_function(name)
+
+
+def _total(outputs: Any) -> Any:
+    """The sum of all values in a module's outputs."""
+    return sum(x.sum() for x in tree_leaves(outputs) if torch.is_tensor(x))
+
+
+def _mixes_samples(module: Any, run: Callable[..., Any], shape: Sequence[int]) -> bool | None:
+    """Return True if a row of `run(module, inputs)` depends on the other samples.
+
+    The test uses synthetic samples of this shape, so that all hosts agree. The result is None if
+    the module rejects them, or if an output does not have one row per sample.
+    """
+    inputs, state, results = torch.zeros(3, *shape), torch.get_rng_state(), []
+    with torch.no_grad(), suppress(Exception):
+        for others in (0, 1):
+            inputs[[0, 2]] = others
+            torch.set_rng_state(state)  # the same dropout masks
+            results.append(tree_leaves(run(module, inputs.clone())))
+        pairs = list(zip(*results, strict=True))
+        if all(len(a) == 3 for a, _ in pairs):
+            return not all(torch.allclose(a[1], b[1], atol=1e-6, equal_nan=True) for a, b in pairs)
+    return None
+
+
+def _couples_samples(loss: Callable[[Any, Any], Any], shape: Sequence[int], like: Any) -> bool:
+    """Return True if a loss differs from the mean of its per-sample values on synthetic samples.
+
+    The outputs have this `shape`, and the labels have the shape and dtype of the batch `like`.
+    """
+    outputs = torch.linspace(0.1, 0.9, 3 * math.prod(shape[1:])).square().reshape(3, *shape[1:])
+    labels = like.new_ones(3, *like.shape[1:])
+    labels[0] = 0
+    with suppress(Exception):  # the loss need not accept these samples
+        each = [loss(x[None], y[None]) for x, y in zip(outputs, labels, strict=True)]
+        return not torch.allclose(loss(outputs, labels), sum(each) / 3, 1e-4, equal_nan=True)
+    return False

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from comlad.config import loaded_function
 from comlad.datasets import listed
@@ -23,6 +22,7 @@ from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.process.allocator import MAX_KEPT_BYTES
 from comlad.process.threads import fork_safe_pool, use_torch_threads
+from comlad.tensors import views
 
 logger = logging.getLogger(__name__)
 
@@ -60,15 +60,11 @@ class FlatModule:
     They keep their dtypes and are shared by all replicas, except for buffers that training changes.
 
     Args:
-        problem: The network's settings.
-        build: Returns a new module.
         trial: Runs an example batch through a module on the CPU, which initializes lazy layers and
             reveals whether the module uses random numbers.
         check: Validates the module (in evaluation mode) and a forward pass with gradients.
 
     Attributes:
-        dimension: Q, the number of trainable parameters.
-        buffers: The buffers that training changes.
         draws: Maps the training flag to whether the module uses random numbers, as dropout does.
         recomputes: True if the backward pass runs layers again (gradient checkpointing).
         output_shape: The shape of the outputs for the example batch.
@@ -95,7 +91,7 @@ class FlatModule:
         for warning in _warnings(module, self.buffers):
             logger.warning("%s: %s", self._name, warning)
         parameters = _trainable(module)
-        self._shapes = [tuple(parameter.shape) for parameter in parameters]
+        self._shapes = {k: tuple(x.shape) for k, x in module.named_parameters() if x.requires_grad}
         self.lengths = [parameter.numel() for parameter in parameters]
         self.dimension: int = sum(self.lengths)
         self._no_values = [parameter.new_empty(0) for parameter in parameters]
@@ -103,21 +99,21 @@ class FlatModule:
         self._template = module
         self._idle: list[Replica] = []
 
-    def initial(self, seed: int) -> NDArray[np.float32]:
+    def initial(self, seed: int) -> Vector:
         """The flat parameters of a new module that is initialized from this seed."""
         parameters = _trainable(run_seeded(seed, self.device, self._initialize)[0])
         return np.concatenate([p.detach().float().numpy().ravel() for p in parameters])
 
     def values(self, model: Vector) -> Tensors:
         """Copy the flat vector into tensors with the module's shapes and dtypes."""
-        values, start = [], 0
-        for shape, length, empty in zip(self._shapes, self.lengths, self._no_values, strict=True):
+        values = []
+        for (_, part), empty in zip(views(self._shapes, model), self._no_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
-            value = _aligned(shape) if 4 * length >= MAX_KEPT_BYTES else torch.empty(shape)
+            is_large = 4 * part.size >= MAX_KEPT_BYTES
+            value = _aligned(part.shape) if is_large else torch.empty(part.shape)
             with np.errstate(over="ignore"):  # if the model diverges
-                value.numpy()[...] = model[start : start + length].reshape(shape)
+                value.numpy()[...] = part
             values.append(value.to(empty))
-            start += length
         return values
 
     @contextmanager
@@ -142,12 +138,6 @@ class FlatModule:
         finally:
             _set_values(replica.parameters, self._no_values)
             self._idle.append(replica)
-
-    def state(self, model: Vector, buffers: Vector | None) -> dict[str, NDArray[Any]]:
-        """The arrays of `state_dict()`, including frozen parameters and buffers."""
-        with self.replica(self.values(model), training=False, buffers=buffers) as replica:
-            state = replica.module.state_dict()
-        return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
 
     def _initialize(self) -> tuple[Any, Snapshot, Forward]:
         """Build a module on the CPU, record its buffers, and run its first forward pass."""
@@ -313,11 +303,6 @@ def _aligned(shape: tuple[int, ...]) -> Any:
     memory = np.empty(length + _ALIGNED // 4, np.float32)
     start = -memory.ctypes.data % _ALIGNED // 4
     return torch.from_numpy(memory[start : start + length].reshape(shape))
-
-
-def _to_numpy(value: Any) -> NDArray[Any]:
-    is_half = value.is_floating_point() and value.element_size() < 4  # numpy has no bfloat16
-    return np.asarray((value.float() if is_half else value).cpu().numpy(), order="C")
 
 
 def checksum(parameters: Tensors) -> int:

@@ -19,18 +19,17 @@ from weakref import WeakValueDictionary
 import numpy as np
 import torch
 from numpy.random import Generator, SeedSequence
-from numpy.typing import NDArray
+from torch.utils._pytree import tree_map
 
 from comlad.config import is_reference, loaded_function
 from comlad.datasets import Arrays, Data
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.batches import even_slices
 from comlad.problems._pytorch.huggingface import savable_submodule, save_full_model
 from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
 from comlad.problems._scores import HELD_OUT_LOSS
-from comlad.problems._subsets import SampleObjective
+from comlad.problems._subsets import Batch, SampleObjective
 from comlad.process.cores import available_cores
 from comlad.process.threads import fork_safe_pool, use_torch_threads
 
@@ -65,28 +64,31 @@ class TorchObjective(SampleObjective):
         super().__init__(data)
         self._problem = problem
         self._classes: int | None = None
+        self._has_custom_loss = False  # such a loss may couple samples, so it gets whole batches
+        self._needs_batch = {True: False, False: False}  # of the module, by training mode
 
-    def _start(self, features: NDArray[Any], labels: NDArray[Any], ratio: float = 1) -> None:
-        """Build the network and test it on two samples; real samples are `ratio` times as long."""
-        problem, name, shape = self._problem, self._problem.model, self._batch_shape(features)
+    def _start(self, features: Vector, labels: Vector, shape: Any, ratio: float = 1) -> None:
+        """Build the network, and test it on two samples that give the module inputs of `shape`.
+
+        Real samples are `ratio` times as long.
+        """
+        problem, name = self._problem, self._problem.model
 
         def trial(module: Any) -> Forward:
             with blaming("model", name, f"failed on a batch of shape {shape}"):
                 return self._forward(module, features, labels, "cpu")
 
         key = problem, is_reference(name) and loaded_function(name), shape, self._classes
-        if not isinstance(problem, Pretrained):
-            network = FlatModule(problem, self._build, trial, self._check)
-        else:
-            network = _networks.get(key) or FlatModule(problem, self._build, trial, self._check)
-            _networks[key] = network
+        shared: Any = _networks if isinstance(problem, Pretrained) else {}
+        network: FlatModule = shared.get(key) or FlatModule(
+            problem, self._build, trial, self._check
+        )
+        shared[key] = network
         self._network, self._activations = network, max(network.activations / 2 * ratio, 1)
         fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
         self._chunk = problem.micro_batch or max(fitting, self._MIN_CHUNK)
-        self.draws_randomly, self.has_half_precision = (
-            network.draws[True],
-            network.has_half_precision,
-        )
+        self.draws_randomly = network.draws[True]
+        self.has_half_precision = network.has_half_precision
         cores = available_cores() if network.device.type == "cpu" else 1
         self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
         limit_threads = partial(use_torch_threads, self._inner_threads)
@@ -97,19 +99,14 @@ class TorchObjective(SampleObjective):
         """Return a new module."""
 
     @abstractmethod
-    def _forward(
-        self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
-    ) -> Forward:
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
         """Pass a batch through the module."""
 
     @abstractmethod
     def _check(self, module: Any, example: Forward) -> Any:
         """Raise ConfigError unless the module is trainable; the result becomes its `traits`."""
 
-    def _batch_shape(self, features: NDArray[Any]) -> tuple[int, ...]:
-        return features.shape
-
-    def _terms(self, labels: NDArray[Any]) -> int:
+    def _terms(self, labels: Vector) -> int:
         """The number of terms that the loss of these samples averages over."""
         return len(labels)
 
@@ -135,13 +132,13 @@ class TorchObjective(SampleObjective):
         trained = [buffers for _, buffers in sorted((self._trained or {}).items())]
         return np.mean(trained, axis=0) if trained else None
 
-    def gradients(self, model: Vector, subsets: Indices) -> NDArray[np.float32]:
+    def gradients(self, model: Vector, subsets: Indices) -> Vector:
         everything = [np.arange(size) for size in self.sizes[subsets].tolist()]
         return self.sampled_gradients(model, subsets, everything)
 
     def sampled_gradients(
         self, model: Vector, subsets: Indices, samples: Sequence[Indices]
-    ) -> NDArray[np.float32]:
+    ) -> Vector:
         result = np.empty((len(subsets), self.dimension), np.float32)
 
         def compute(row: int, replica: Replica) -> None:
@@ -160,8 +157,10 @@ class TorchObjective(SampleObjective):
         return self._mean(losses, self.labels)
 
     def named_arrays(self, model: Floats) -> Arrays:
-        """The module's `state_dict()` with these parameters."""
-        return self._network.state(model, self._buffers)
+        """The module's `state_dict()`, including frozen parameters and buffers."""
+        with self._evaluating(model) as replica:
+            state = replica.module.state_dict()
+        return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
 
     def export(self, model: Vector, directory: Path) -> bool:
         with self._evaluating(model) as replica:
@@ -177,9 +176,7 @@ class TorchObjective(SampleObjective):
     def _terms_per_sample(self) -> list[float]:
         return [self._terms(x) / max(len(x), 1) for x in np.split(self.labels, self._starts[1:-1])]
 
-    def _write_gradient(
-        self, replica: Replica, subset: int, chosen: Indices, row: NDArray[np.float32]
-    ) -> None:
+    def _write_gradient(self, replica: Replica, subset: int, chosen: Indices, row: Vector) -> None:
         """Write the minibatch gradient of f_k on the chosen samples to `row`."""
         if not len(chosen):
             row[:] = 0
@@ -187,21 +184,20 @@ class TorchObjective(SampleObjective):
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
         for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
-            batch = self.features, self.labels, members
-            if self._recomputes():  # with the same dropout masks, so while still seeded
-                self._apply(lambda result: result.loss().backward(), replica, *batch, subset=subset)
+            batch = self.features[members], self.labels[members]
+            # Use indices within the subset, because a device may lack the preceding subsets.
+            key = np.append(subset, chosen[chunk])
+            if self._has_custom_loss or self._network.recomputes:
+                # The backward pass repeats layers with the same dropout masks, so it is seeded too.
+                self._apply(lambda result: result.loss().backward(), replica, batch, key)
             else:
-                self._apply(lambda result: result.loss(), replica, *batch, subset=subset).backward()
-            factor = scale * self._terms(self.labels[members]) / self._terms_per_sample[subset]
+                self._apply(lambda result: result.loss(), replica, batch, key).backward()
+            factor = scale * self._terms(batch[1]) / self._terms_per_sample[subset]
             # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
             for part, parameter in zip(parts, replica.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
                 before, parameter.grad = part if chunk.start else part.new_zeros(()), None
                 torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
-
-    def _recomputes(self) -> bool:
-        """Return True if the backward pass may repeat parts of the forward pass."""
-        return self._network.recomputes
 
     def _evaluate_held_out(
         self, model: Vector, keep: Callable[[Forward], T]
@@ -213,22 +209,19 @@ class TorchObjective(SampleObjective):
         loss = held_out if features is self.features else self.loss(model)
         return {"loss": loss, HELD_OUT_LOSS: held_out}, [kept for _, kept in batches]
 
-    def _mean(self, batch_means: Sequence[float], labels: NDArray[Any]) -> float:
+    def _mean(self, batch_means: Sequence[float], labels: Vector) -> float:
         terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
         return sum(x * count for x, count in zip(batch_means, terms, strict=True)) / sum(terms)
 
     def _batches(
-        self,
-        function: Callable[[Forward], T],
-        model: Vector,
-        features: NDArray[Any],
-        labels: NDArray[Any],
+        self, function: Callable[[Forward], T], model: Vector, features: Vector, labels: Vector
     ) -> list[T]:
         """Split the samples into batches, and apply a function to each forward pass."""
         everything, chunks = np.arange(len(labels)), self._chunks(len(labels))
 
         def compute(i: int, replica: Replica) -> T:
-            return self._apply(function, replica, features, labels, everything[chunks[i]])
+            members = everything[chunks[i]]
+            return self._apply(function, replica, (features[members], labels[members]), members)
 
         results, every = [], math.ceil(_LOG_EVERY / self._activations / self._chunk)
         for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
@@ -252,18 +245,10 @@ class TorchObjective(SampleObjective):
         return self._pool().map(run, range(count))
 
     def _apply(
-        self,
-        function: Callable[[Forward], T],
-        replica: Replica,
-        features: NDArray[Any],
-        labels: NDArray[Any],
-        members: Indices,
-        *,
-        subset: int | None = None,
+        self, function: Callable[[Forward], T], replica: Replica, batch: Batch, key: Indices
     ) -> T:
-        """Apply a function to the forward pass of `members`, which belong to `subset` if given."""
+        """Apply a function to a batch's forward pass, with dropout masks that depend on `key`."""
         device, training = self._network.device, replica.training
-        batch = features[members], labels[members]
 
         def forward() -> T:
             with torch.set_grad_enabled(training):
@@ -272,17 +257,31 @@ class TorchObjective(SampleObjective):
         if not self._network.draws[training]:
             return forward()
         # The seed includes the model, so dropout differs between rounds with the same samples.
-        # Indices are relative to the subset, because a device may lack the preceding subsets.
-        if subset is not None:
-            members = np.append(subset, members - self._starts[subset])
-        entropy = [checksum(replica.parameters), *members.tolist()]
+        entropy = [checksum(replica.parameters), *key.tolist()]
         (seed,) = SeedSequence(entropy).generate_state(1, np.uint64)
         return run_seeded(int(seed), device, forward, self._inner_threads)
 
     def _chunks(self, count: int, training: bool = False) -> list[slice]:
         """The parts of a batch whose losses are computed separately, to bound the memory."""
-        return even_slices(count, max(count, 1) if self._is_whole(training) else self._chunk)
+        is_whole = self._has_custom_loss or self._is_whole(training)
+        return even_slices(count, max(count, 1) if is_whole else self._chunk)
 
     def _is_whole(self, training: bool) -> bool:
         """Return True if the module needs whole batches, as BatchNorm does in training."""
-        return training and bool(self._network.buffers.names)
+        return self._needs_batch[training] or (training and bool(self._network.buffers.names))
+
+
+def even_slices(count: int, limit: int) -> list[slice]:
+    """The fewest slices of nearly equal length that each have at most `limit` items."""
+    parts = math.ceil(count / limit)
+    return [slice(count * i // parts, count * (i + 1) // parts) for i in range(parts)]
+
+
+def joined(batches: Sequence[Any]) -> Any:
+    """Concatenate tensors, or nested tuples and dictionaries of tensors."""
+    return batches[0] if len(batches) == 1 else tree_map(lambda *x: torch.cat(x), *batches)
+
+
+def _to_numpy(value: Any) -> Vector:
+    is_half = value.is_floating_point() and value.element_size() < 4  # numpy has no bfloat16
+    return np.asarray((value.float() if is_half else value).cpu().numpy(), order="C")

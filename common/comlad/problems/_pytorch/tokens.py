@@ -9,15 +9,13 @@ import numpy as np
 import psutil
 import torch
 import torch.nn.functional as F
-from numpy.typing import NDArray
 
 from comlad.config import is_reference, require
 from comlad.datasets import IGNORED, PADDING, Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
-from comlad.problems._pretrained import Pretrained
+from comlad.problems._pretrained import LanguageModel
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.batches import joined
 from comlad.problems._pytorch.huggingface import (
     load_module,
     load_tokenizer,
@@ -25,7 +23,7 @@ from comlad.problems._pytorch.huggingface import (
     with_lora,
 )
 from comlad.problems._pytorch.network import Forward
-from comlad.problems._pytorch.objective import TorchObjective
+from comlad.problems._pytorch.objective import TorchObjective, joined
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import array_error
 
@@ -51,15 +49,15 @@ class TokenObjective(TorchObjective):
     """f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k."""
 
     evaluation_samples = 256
-    _problem: Pretrained
+    _problem: LanguageModel
 
-    def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
+    def __init__(self, data: Data, problem: LanguageModel) -> None:
         super().__init__(data, problem)
-        ids, labels, self.length = self.features, self.labels, length
+        ids, labels, self.length = self.features, self.labels, problem.length
         if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
             raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
-        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, length)) % 2, (2, 1))
-        self._start(example, example, length / example.shape[1])
+        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, self.length)) % 2, (2, 1))
+        self._start(example, example, example.shape, self.length / example.shape[1])
         self._traits: _Traits = self._network.traits
         self._vocabulary = self._network.output_shape[-1]
         for part in filter(None, (data.train, data.held_out)):
@@ -69,7 +67,7 @@ class TokenObjective(TorchObjective):
         flipped = self._vocabulary - 1 - self.labels
         return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
 
-    def with_samples(self, rows: Indices, features: NDArray[Any], labels: NDArray[Any]) -> Self:
+    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
         changed = super().with_samples(rows, features, labels)
         vars(changed).pop("_terms_per_sample", None)
         return changed
@@ -146,9 +144,7 @@ class TokenObjective(TorchObjective):
             module.loss_type = "ForCausalLM"  # use transformers' default without its warning
         return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
 
-    def _forward(
-        self, module: Any, features: NDArray[Any], labels: NDArray[Any], device: Any
-    ) -> Forward:
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
         longest = int((features != PADDING).sum(axis=1).max())
         ids, targets = (torch.tensor(x[:, :longest], device=device) for x in (features, labels))
         mask, ids = (ids != PADDING).long(), ids.clamp(min=0)
@@ -188,7 +184,7 @@ class TokenObjective(TorchObjective):
             tables = [len(module.get_input_embeddings().weight)]
         return _Traits(max(tables, default=shape[-1]), shifts, looks_ahead)
 
-    def _check_tokens(self, ids: NDArray[Any], labels: NDArray[Any]) -> None:
+    def _check_tokens(self, ids: Vector, labels: Vector) -> None:
         name, is_labelled = self._problem.model, labels != IGNORED
         if not is_labelled[:, 1:].any(axis=1).all():
             raise array_error("labels", "has a sequence with no label after its first token")
@@ -205,5 +201,5 @@ class TokenObjective(TorchObjective):
             fix = "use a causal model, or labels that differ from the input"
             raise setting_error("model", name, f"{reason}; {fix}", "conflict")
 
-    def _terms(self, labels: NDArray[Any]) -> int:
+    def _terms(self, labels: Vector) -> int:
         return int((labels[:, int(self._traits.shifts) :] != IGNORED).sum())
