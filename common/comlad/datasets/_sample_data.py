@@ -324,7 +324,16 @@ class SampleData(Validated):
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
         split = self._split_kind or ("label" if are_image_classes else "iid")
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
-        return split_samples(self, split, samples, subsets, rng)
+        return split_samples(
+            samples,
+            subsets,
+            rng,
+            split=split,
+            alpha=self.alpha,
+            similarity=self.similarity,
+            held_out=self.held_out_fraction,
+            sizes=self.sizes,
+        )
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:

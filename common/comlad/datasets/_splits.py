@@ -1,7 +1,7 @@
 """Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.random import Generator
@@ -11,9 +11,6 @@ from comlad.datasets._data import Data
 from comlad.datasets._samples import Array, Samples
 from comlad.errors import ConfigError
 
-if TYPE_CHECKING:
-    from comlad.datasets._sample_data import SampleData
-
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
 _DIRICHLET_DRAWS = 100
@@ -21,14 +18,18 @@ _RANGES = 10  # regression targets are binned into this many classes
 
 
 def split_samples(
-    problem: "SampleData", split: SplitKind, samples: Samples, subsets: int, rng: Generator
+    samples: Samples,
+    subsets: int,
+    rng: Generator,
+    *,
+    split: SplitKind,
+    alpha: float,
+    similarity: float,
+    held_out: float,
+    sizes: Sequence[int] | None,
 ) -> Data:
-    """Hold out random samples unless there is a test set, and split the rest.
-
-    With the key `sizes`, the surplus is dropped at random.
-    """
-    labels, sizes, alpha = samples.labels, problem.sizes, problem.alpha
-    held_out = 0 if samples.test else problem.held_out_fraction
+    """Hold out samples unless there is a test set, and split the rest; see `SampleData`."""
+    labels, held_out = samples.labels, 0 if samples.test else held_out
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
     order = rng.permutation(len(labels))
@@ -43,7 +44,7 @@ def split_samples(
         if split == "dirichlet":
             subset_of = sized_dirichlet_split(labels[train], sizes, alpha, rng)
         else:
-            at_random = {"label": 0.0, "iid": 1.0}.get(split, problem.similarity)
+            at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
             counts = (at_random * np.array(sizes)).astype(np.intp)
             shuffled, ordered = (np.arange(subsets).repeat(x) for x in (counts, sizes - counts))
             first = labels.reshape(len(labels), -1)[train, 0]
@@ -53,7 +54,7 @@ def split_samples(
     elif split == "dirichlet":
         subset_of = dirichlet_split(_as_classes(labels[train]), subsets, alpha, rng)
     elif split == "similarity":
-        count = int(problem.similarity * len(train))
+        count = int(similarity * len(train))
         shuffled, ordered = (_even_split(x, subsets) for x in (count, len(train) - count))
         subset_of = similarity_split(labels[train], shuffled, ordered)
     elif split == "owner":

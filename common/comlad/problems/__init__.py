@@ -6,8 +6,9 @@ from comlad.problems._external import External, ExternalObjective
 from comlad.problems._least_squares import LeastSquares, LinearRegression, RidgeRegression
 from comlad.problems._linear_models import clipped_sum
 from comlad.problems._logistic_regression import LogisticRegression, SoftmaxRegression
-from comlad.problems._neural_network import NeuralNetwork, Torch
-from comlad.problems._pretrained import LanguageModel, Pretrained, Vision
+from comlad.problems._network_kinds import LanguageModel, Torch, Vision
+from comlad.problems._neural_network import NeuralNetwork
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import (
     NO_BUFFERS,
     ClippingObjective,

@@ -1,4 +1,4 @@
-"""The settings of neural networks, and the kind "torch". This module does not import PyTorch."""
+"""The settings that all neural networks share. This module does not import PyTorch."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -8,9 +8,8 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 
 from comlad.config import NEEDS_PYTORCH, PositiveInt, is_reference, loaded_function
-from comlad.datasets import Arrays, Data, SampleData
+from comlad.datasets import Arrays, SampleData
 from comlad.errors import ConfigError, ErrorCode
-from comlad.problems._protocol import Objective
 from comlad.problems._scores import HELD_OUT_LOSS
 
 EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
@@ -60,58 +59,6 @@ class NeuralNetwork(SampleData):
             problem = f"uses the name of the built-in metric {min(taken)}; rename it"
             raise setting_error("metric", metric, problem, "conflict")
         return numbers
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Torch(NeuralNetwork):
-    """A PyTorch neural network.
-
-    With the default `weights`, f_k(x) is the mean loss of subset k. The reported loss is the mean
-    over all training samples. x contains the trainable parameters in `named_parameters()` order,
-    and x_0 is the module's own initialization.
-
-    The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
-    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. For a custom module
-    without 2-D layers or GroupNorm, float samples keep their shape. Tabular features are
-    standardized unless the module has an embedding layer.
-
-    Args:
-        model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,
-            which returns a torch.nn.Module.
-        loss: "cross-entropy"; "mse" (mean squared error) for a regression; or FILE.py:FUNCTION,
-            which takes the outputs and labels of a batch and returns their mean loss as a scalar.
-            It gets whole batches in any row order, and the labels as they are in the data. They
-            become class indices only if they are names or if `classes` is set.
-    """
-
-    model: str = "cnn"
-    loss: str = "cross-entropy"
-
-    def __post_init__(self) -> None:
-        NeuralNetwork.__post_init__(self)
-        if self.class_weights is not None and self.loss != "cross-entropy":
-            message = 'class_weights can only be set with loss = "cross-entropy"'
-            raise ConfigError(message, key="class_weights", code="conflict")
-
-    def is_regression(self) -> bool:
-        return self.loss == "mse"
-
-    def has_raw_labels(self) -> bool:
-        return self.loss not in ("cross-entropy", "mse")
-
-    def standardizes(self, shape: tuple[int, ...]) -> bool:
-        if self.standardize is None and len(shape) == 1 and is_reference(self.model):
-            with importing_extra():
-                from comlad.problems._pytorch.network import has_layer
-
-                return not has_layer(self.model, "Embedding")
-        return SampleData.standardizes(self, shape)
-
-    def objective(self, data: Data) -> Objective:
-        with importing_extra():
-            from comlad.problems._pytorch.labels import LabelObjective
-
-            return LabelObjective(data, self, self.loss)
 
 
 def setting_error(

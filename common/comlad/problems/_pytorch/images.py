@@ -15,7 +15,7 @@ from comlad.config import is_reference
 from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
-from comlad.problems._pretrained import Vision
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.huggingface import (
     head_parameters,
@@ -69,12 +69,13 @@ class ImageObjective(LabelObjective):
     """The cross-entropy of a transformers or timm model."""
 
     evaluation_samples = 1000
-    _problem: Vision
+    _problem: Pretrained
 
-    def __init__(self, data: Data, problem: Vision) -> None:
+    def __init__(self, data: Data, problem: Pretrained, image_size: int | None) -> None:
         for part in (data.train, data.held_out):
             if "features" in part:
                 _check_images(part["features"])
+        self._image_size = image_size
         super().__init__(data, problem, "cross-entropy")
 
     def export(self, model: Vector, directory: Path) -> bool:
@@ -104,7 +105,7 @@ class ImageObjective(LabelObjective):
         module = load_module(problem, "AutoModelForImageClassification", self._classes)
         if is_reference(problem.model):
             _fit_head(module, self._classes or 1)
-        module.comlad_preprocessing = _preprocessing(module, problem.model, problem.image_size)
+        module.comlad_preprocessing = _preprocessing(module, problem.model, self._image_size)
         if problem.lora is None:
             return module
         head = head_parameters(module)

@@ -14,7 +14,7 @@ from comlad.config import is_reference, require
 from comlad.datasets import IGNORED, PADDING, Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
-from comlad.problems._pretrained import LanguageModel
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import (
     load_module,
@@ -49,11 +49,11 @@ class TokenObjective(TorchObjective):
     """f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k."""
 
     evaluation_samples = 256
-    _problem: LanguageModel
+    _problem: Pretrained
 
-    def __init__(self, data: Data, problem: LanguageModel) -> None:
+    def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
         super().__init__(data, problem)
-        ids, labels, self.length = self.features, self.labels, problem.length
+        ids, labels, self.length = self.features, self.labels, length
         if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
             raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
         example = np.tile(np.arange(min(_EXAMPLE_LENGTH, self.length)) % 2, (2, 1))

@@ -1,0 +1,206 @@
+"""The problem kinds that train a neural network. They import PyTorch only when they need it."""
+
+# Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
+# mypy: disable-error-code="misc"
+
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, ClassVar, Literal, Self
+
+import numpy as np
+
+from comlad.config import DEVICE_ID, is_reference
+from comlad.datasets import (
+    Arrays,
+    Data,
+    Encoding,
+    SampleData,
+    Samples,
+    data_error,
+    is_on_devices,
+    read_tokens,
+    reading_test_set,
+)
+from comlad.errors import ConfigError
+from comlad.problems._neural_network import NeuralNetwork, importing_extra
+from comlad.problems._pretrained import Pretrained
+from comlad.problems._protocol import Objective
+
+_Side = Annotated[int, lambda x: 1 <= x <= 4096, "must be from 1 to 4096 pixels"]
+_Name = Annotated[str, lambda x: not is_reference(x), "must be a name on the Hub or a directory"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Torch(NeuralNetwork):
+    """A PyTorch neural network.
+
+    With the default `weights`, f_k(x) is the mean loss of subset k. The reported loss is the mean
+    over all training samples. x contains the trainable parameters in `named_parameters()` order,
+    and x_0 is the module's own initialization.
+
+    The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
+    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. For a custom module
+    without 2-D layers or GroupNorm, float samples keep their shape. Tabular features are
+    standardized unless the module has an embedding layer.
+
+    Args:
+        model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,
+            which returns a torch.nn.Module.
+        loss: "cross-entropy"; "mse" (mean squared error) for a regression; or FILE.py:FUNCTION,
+            which takes the outputs and labels of a batch and returns their mean loss as a scalar.
+            It gets whole batches in any row order, and the labels as they are in the data. They
+            become class indices only if they are names or if `classes` is set.
+    """
+
+    model: str = "cnn"
+    loss: str = "cross-entropy"
+
+    def __post_init__(self) -> None:
+        NeuralNetwork.__post_init__(self)
+        if self.class_weights is not None and self.loss != "cross-entropy":
+            message = 'class_weights can only be set with loss = "cross-entropy"'
+            raise ConfigError(message, key="class_weights", code="conflict")
+
+    def is_regression(self) -> bool:
+        return self.loss == "mse"
+
+    def has_raw_labels(self) -> bool:
+        return self.loss not in ("cross-entropy", "mse")
+
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        if self.standardize is None and len(shape) == 1 and is_reference(self.model):
+            with importing_extra():
+                from comlad.problems._pytorch.network import has_layer
+
+                return not has_layer(self.model, "Embedding")
+        return SampleData.standardizes(self, shape)
+
+    def objective(self, data: Data) -> Objective:
+        with importing_extra():
+            from comlad.problems._pytorch.labels import LabelObjective
+
+            return LabelObjective(data, self, self.loss)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vision(Pretrained):
+    """A pretrained image classifier from transformers or timm.
+
+    f_k(x) is the mean cross-entropy of subset k. The classification head is replaced if it has the
+    wrong number of classes, and is trained even with `lora`. Pixels must be uint8 or in [0, 1].
+    Images are resized without cropping, and normalized as the model expects.
+
+    Args:
+        model: A model name on the Hugging Face Hub, such as "timm/resnet18.a1_in1k"; a directory;
+            or FILE.py:FUNCTION, which returns a transformers or timm model.
+        image_size: The height and width that images are resized to (default: the model's own).
+        batch_norm: "train" updates BatchNorm's running statistics; "frozen" keeps the pretrained
+            ones, also for training batches (default: "frozen" with `lora`, otherwise "train").
+    """
+
+    model: str = "facebook/dinov2-small"
+    image_size: _Side | None = None
+    batch_norm: Literal["train", "frozen"] | None = None
+
+    @property
+    def trains_batch_norm(self) -> bool:
+        return self.batch_norm == "train" if self.batch_norm else self.lora is None
+
+    def read_source(self, source: str) -> Samples:
+        samples = Pretrained.read_source(self, source)
+        if len(shape := samples.features.shape[1:]) < 2:
+            raise data_error(source, f"expected images, but samples have shape {shape}", "mismatch")
+        return samples
+
+    def objective(self, data: Data) -> Objective:
+        with importing_extra():
+            from comlad.problems._pytorch.images import ImageObjective
+
+            return ImageObjective(data, self, self.image_size)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LanguageModel(Pretrained):
+    """A transformers language model, fine-tuned on next-token prediction.
+
+    A sample is a token sequence, and f_k(x) is the mean loss of the labelled tokens of subset k.
+    The metric `perplexity` is the exponential of the mean held-out loss, excluding padding.
+
+    Args:
+        model: A model name on the Hugging Face Hub; a directory; or FILE.py:FUNCTION, which returns
+            a module. The module takes `input_ids`, `attention_mask` and `labels`, and returns an
+            object with `loss` and `logits`. If it has no `labels` parameter, it takes the token ids
+            and returns next-token logits.
+        data: A text file; a .json or .jsonl file of chats, instructions or texts; an .npz file with
+            `input_ids` and optionally `attention_mask` and `labels`; or FILE.py:FUNCTION, which
+            returns a dictionary of these arrays. Sequences are split at random, unless the name
+            contains {device}, which selects one source per subset. "devices" means federated data,
+            which never leaves the devices.
+        test: The held-out text, in any form that `data` accepts (default: a fraction of `data`;
+            with "devices", the server does not evaluate the model).
+        held_out: The fraction of sequences to hold out if there is no `test`. With "devices", each
+            reporting device holds out this fraction (default: 0.2).
+        tokenizer: A name on the Hub, or a directory (default: `model`).
+        length: The sequence length in tokens. Text is cut into sequences of this length, each with
+            the tokenizer's BOS token if it adds one. Chats and token ids must not be longer.
+    """
+
+    data: str = "devices"
+    model: str = "HuggingFaceTB/SmolLM2-135M"
+    tokenizer: _Name | None = None
+    length: Annotated[int, lambda x: 2 <= x <= 2**17, "must be from 2 to 2^17 tokens"] = 128
+
+    # `data` must be sent, otherwise devices would use its default. `announced` hides the path.
+    SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
+    alpha: ClassVar[float] = 0.5
+    similarity: ClassVar[float] = 0.5
+    classes: ClassVar[None] = None
+    class_weights: ClassVar[None] = None
+    shape: ClassVar[Any] = property(lambda self: (self.length,))
+    split: ClassVar[Any] = property(lambda self: "owner" if DEVICE_ID in self.data else None)
+
+    def announced(self) -> Self:
+        return replace(Pretrained.announced(self), data=self.data if is_on_devices(self) else "")
+
+    def read_source(self, source: str) -> Samples:
+        return read_tokens(source, self.length, self._tokenizer)
+
+    def read_subsets(self, subsets: int) -> Samples:
+        if DEVICE_ID in self.data:
+            parts = [self.read_source(self.data.replace(DEVICE_ID, str(k))) for k in range(subsets)]
+            samples = Samples(
+                np.concatenate([part.features for part in parts]),
+                np.concatenate([part.labels for part in parts]),
+                np.repeat(np.arange(subsets), [len(part.labels) for part in parts]),
+            )
+        else:
+            samples = self.read()
+        if self.test is None:
+            return samples
+        with reading_test_set():
+            test = self.read_source(self.test)
+        return replace(samples, test=(test.features, test.labels))
+
+    def blank_sample(self, encoding: Encoding) -> Arrays:
+        ids = np.zeros((1, min(self.length, 8)), np.int64)
+        return {"features": ids, "labels": ids + 1}
+
+    def has_raw_labels(self) -> bool:
+        return True
+
+    def objective(self, data: Data) -> Objective:
+        with importing_extra():
+            from comlad.problems._pytorch.tokens import TokenObjective
+
+            return TokenObjective(data, self, self.length)
+
+    def _tokenizer(self) -> Any:
+        with importing_extra():
+            from comlad.problems._pytorch.huggingface import load_tokenizer
+
+            tokenizer = load_tokenizer(self)
+        if tokenizer is None:
+            problem = f"the model {self.model!r} has no tokenizer"
+            message = f"{problem}; set tokenizer, or provide token ids as data"
+            raise ConfigError(message, key="tokenizer", code="missing")
+        return tokenizer
