@@ -195,8 +195,11 @@ class Aggregation:
             transform, before = cast("Any", before[-1]).column_transform, before[:-1]
         for component in before:
             n, f = component.output_counts(len(vectors), context.f)
-            vectors, context = component(vectors, context), context.after(len(vectors), n, f)
+            devices = context.devices if n == len(vectors) else None
+            vectors = component(vectors, context)
             assert len(vectors) == n
+            if context.weights is None:
+                context = replace(context, f=f, devices=devices)
         if reducer is None:
             aggregate, shape = self.rule(vectors, context), vectors.shape[1:]
             if (found := np.shape(aggregate)) != shape:
@@ -205,7 +208,7 @@ class Aggregation:
         if transform is None:
             return by_columns(reducer, vectors)
         transform = transform(vectors, context)
-        return by_columns(lambda block: reducer(transform(block), True), vectors, rows)
+        return by_columns(lambda block: reducer(transform(block)), vectors, rows)
 
     @property
     def reads_rows(self) -> bool:
@@ -224,7 +227,7 @@ class Aggregation:
             distinct, copies = transform.without_copies()
             if len(copies) <= MAX_DISTINCT:
                 transform, reducer = distinct, replace(reducer, copies=copies)
-        return by_columns(lambda block: reducer(transform(block), True), rows, n, out)
+        return by_columns(lambda block: reducer(transform(block)), rows, n, out)
 
     def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
         """The aggregator's `column_reducer`, if it applies, and the number of its input vectors."""

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import WIDE
+from comlad.aggregation._blocks import WIDE, Floats
 from comlad.aggregation._copies import Weights, first_copies
 from comlad.aggregation._protocol import ColumnReducer
 
@@ -38,43 +38,28 @@ class SortedColumns:
     trim: int = 0
     copies: tuple[int, ...] | None = None
 
-    def __call__(
-        self, block: NDArray[np.floating], may_overwrite: bool = False
-    ) -> NDArray[np.float64]:
+    def __call__(self, block: NDArray[np.floating]) -> Floats:
         if self.copies is not None:
             return self.reduce(_sort_copies(block, self.copies, self.trim))
         few = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
         # The network is slow for narrow blocks, because each comparison takes two numpy calls.
-        if len(block) > few or block.shape[1] < WIDE:
-            return self.reduce(_sort(block, self.trim))
-        return self.reduce(_sort_by_network(block if may_overwrite else block.copy(), self.trim))
+        sort = _sort if len(block) > few or block.shape[1] < WIDE else _sort_by_network
+        return self.reduce(sort(block, self.trim))
 
 
 def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnReducer:
     """The coordinate-wise mean after dropping `trim` values, or that weight, at each end."""
     if weights is None:
         return SortedColumns(column_means, trim)
-    return lambda block, may_overwrite=False: _trimmed_means(*_sort_weighted(block, weights), trim)
+    return lambda block: _trimmed_means(*_sort_weighted(block, weights), trim)
 
 
-def median_reducer(n: int, weights: Weights | None = None) -> ColumnReducer:
-    """The coordinate-wise median of n vectors, or of vectors with total weight n."""
+def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -> ColumnReducer:
+    """The mean of the `count` values nearest to the trimmed mean; ties go to the smaller value."""
     if weights is None:
-        return SortedColumns(column_medians, (n - 1) // 2)
-    return trimmed_mean_reducer((n - 1) // 2, weights)
+        return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
 
-
-def mean_around_reducer(
-    center: Callable[[Columns], NDArray[np.float64]], trim: int, count: int, weights: Weights | None
-) -> ColumnReducer:
-    """The mean of the `count` values nearest to each column's center; ties go to the smaller value.
-
-    `center` is `column_means` or `column_medians`. It ignores `trim` values at each end.
-    """
-    if weights is None:
-        return SortedColumns(lambda x: _means_of_nearest(x, center(x[trim : len(x) - trim]), count))
-
-    def reduce(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:
+    def reduce(block: NDArray[np.floating]) -> Floats:
         distances = np.abs(block - trimmed_mean_reducer(trim, weights)(block))
         shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))
@@ -83,6 +68,9 @@ def mean_around_reducer(
 
 
 def column_means(columns: Columns) -> NDArray[np.float64]:
+    if len(columns) <= 2:  # a median, which must stay finite even if the sum overflows
+        low, *high = (row.astype(np.float64) for row in columns)
+        return 0.5 * low + 0.5 * high[0] if high else low
     if isinstance(columns, list):
         total = columns[0].astype(np.float64)
         for row in columns[1:]:
@@ -93,13 +81,8 @@ def column_means(columns: Columns) -> NDArray[np.float64]:
     return total
 
 
-def column_medians(columns: Columns) -> NDArray[np.float64]:
-    low = columns[(len(columns) - 1) // 2].astype(np.float64, copy=False)
-    high = columns[len(columns) // 2].astype(np.float64, copy=False)
-    return low if len(columns) % 2 else 0.5 * low + 0.5 * high  # their sum could overflow
-
-
-def _means_of_nearest(columns: Columns, centers: NDArray[Any], count: int) -> NDArray[np.float64]:
+def _means_of_nearest(columns: Columns, trim: int, count: int) -> NDArray[np.float64]:
+    centers = column_means(columns[trim : len(columns) - trim])
     columns = np.asarray(columns, np.float64)
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
     # nearer one can be included.
@@ -161,18 +144,14 @@ def _sort(block: NDArray[np.floating], trim: int) -> NDArray[np.float64]:
 
 
 def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
-    """Sort each column and drop `trim` rows at each end; overwrites the block."""
-    rows, spare = list(block), np.empty_like(block[0])
+    """Sort each column and drop `trim` rows at each end."""
+    rows = list(block)
     for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
-        lesser, greater = rows[low], rows[high]
-        if not is_high_used:
-            np.minimum(lesser, greater, out=lesser)
-        elif not is_low_used:
-            np.maximum(lesser, greater, out=greater)
-        else:
-            np.minimum(lesser, greater, out=spare)
-            np.maximum(lesser, greater, out=greater)
-            rows[low], spare = spare, lesser
+        first, second = rows[low], rows[high]
+        if is_low_used:
+            rows[low] = np.minimum(first, second)
+        if is_high_used:
+            rows[high] = np.maximum(first, second)
     return rows[trim : len(rows) - trim]
 
 

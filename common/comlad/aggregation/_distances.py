@@ -6,21 +6,19 @@ For many short vectors (`is_tall`), the n×n matrices are factored or computed i
 """
 
 from collections.abc import Iterator
-from functools import partial
 from operator import gt
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Matrix, Rows, by_columns, sum_over_blocks
-from comlad.aggregation._columns import median_reducer
+from comlad.aggregation._columns import trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, of_rows, order_statistic, total_weight
 from comlad.aggregation._gram import MANY, FactoredGram, is_tall
 from comlad.errors import ConfigError, ErrorCode
 
-# Block sizes that keep temporary arrays in the cache: in values, and in rows and columns.
-_BLOCK = 2**19
-_ROWS, _COLUMNS = 16, 2**14
+# Block sizes that keep temporary arrays in the cache: in values, and in columns.
+_BLOCK, _COLUMNS = 2**19, 2**14
 # The width of a panel, and the maximum number of rows for which panels are faster.
 _PANEL, _FEW = 512, 32
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
@@ -37,7 +35,7 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
     """
     with np.errstate(over="ignore", invalid="ignore"):
         gram = _products(vectors)
-        if weights is None and not _are_clustered(gram):
+        if weights is None and not _may_be_clustered(gram):
             return gram
         # Do not center on the mean: one huge Byzantine vector moves it so far that the
         # differences between honest vectors are lost to rounding.
@@ -56,7 +54,7 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
 def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
     """The row with the smallest ball that contains most rows, and that ball's squared radius."""
     half = total_weight(weights, len(gram)) // 2
-    squares = _squares_from(gram)
+    squares = gram.diagonal() - 2 * gram + gram.diagonal()[:, None]
     squares[np.isnan(squares)] = np.inf
     radii = order_statistic(squares, weights, half)
     row = int(np.argmin(radii))
@@ -118,31 +116,22 @@ def distance_blocks(
 
 def median_and_squares(vectors: Matrix, weights: Weights | None) -> tuple[Floats, Floats]:
     """The coordinate-wise median, shape (Q,), and the squared distances to it, shape (n,)."""
-    median = by_columns(median_reducer(total_weight(weights, len(vectors)), weights), vectors)
+    trim = (total_weight(weights, len(vectors)) - 1) // 2
+    median = by_columns(trimmed_mean_reducer(trim, weights), vectors)
     return median, squared_distances_to(vectors, median)
 
 
-def squared_distances_to(vectors: Matrix, point: NDArray[np.float64]) -> NDArray[np.float64]:
+def squared_distances_to(vectors: Matrix, point: Floats) -> Floats:
     """‖x_i − point‖² for all rows i, shape (n,); infinite on overflow."""
 
-    def squares(columns: slice) -> NDArray[np.float64]:
-        block, part = vectors[:, columns], point[columns]
-        products: list[float] = []
-        for row in range(0, len(block), _ROWS):
-            differences = np.subtract(block[row : row + _ROWS], part, dtype=np.float64)
-            products += [difference @ difference for difference in differences]
-        return np.array(products)
-
-    def squares_of_rows(rows: Rows, columns: slice) -> NDArray[np.float64]:
-        differences = rows.block(columns, np.float64)
-        differences -= point[columns].astype(np.float64)
+    def squares(columns: slice) -> Floats:
+        part = point[columns].astype(np.float64, copy=False)
+        differences = (row - part for row in vectors[:, columns])
         return np.array([difference @ difference for difference in differences])
 
+    width = max(_width(vectors) // 2, 1) if isinstance(vectors, Rows) else _COLUMNS
     with np.errstate(over="ignore"):
-        if isinstance(vectors, Rows):
-            width = max(_width(vectors) // 2, 1)
-            return sum_over_blocks(partial(squares_of_rows, vectors), vectors, width)
-        return sum_over_blocks(squares, vectors, _COLUMNS)
+        return sum_over_blocks(squares, vectors, width)
 
 
 def squared_distances_to_mean(
@@ -198,22 +187,11 @@ def _distances(block: Floats, squares: Floats, rows: slice) -> Floats:
     return distances
 
 
-def _are_clustered(gram: NDArray[np.float64]) -> bool:
-    """Return True if some row is close to more than half of the rows."""
-    # Check the norms first: in a cluster, their ratio is at most (1 + √_CLOSE)/(1 − √_CLOSE).
+def _may_be_clustered(gram: Floats) -> bool:
+    """Return False if the norms alone show that no row is close to more than half of the rows."""
+    # In a cluster, the ratio of the norms is at most (1 + √_CLOSE)/(1 − √_CLOSE).
     ascending, half = sorted(gram.diagonal().tolist()), len(gram) // 2
-    if all(map(gt, ascending[half:], [1.03**2 * square for square in ascending])):
-        return False
-    far = _squares_from(gram) > _CLOSE * gram.diagonal()[:, None]
-    return bool(2 * np.count_nonzero(far, axis=1).min() < len(gram))
-
-
-def _squares_from(gram: NDArray[np.float64]) -> NDArray[np.float64]:
-    """‖x_i − x_j‖² up to rounding, which can make them negative."""
-    squares = gram * -2
-    squares += gram.diagonal()
-    squares += gram.diagonal()[:, None]
-    return squares
+    return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
 
 
 def _products(vectors: Matrix) -> NDArray[np.float64]:

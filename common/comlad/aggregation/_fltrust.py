@@ -6,13 +6,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._distances import norms
-from comlad.aggregation._nearest import trusted_row
+from comlad.aggregation._nearest import DeviceId, trusted_row
 from comlad.aggregation._protocol import Context, NeedsOneVector, checked_count
-from comlad.config import require
+from comlad.config import Validated
 
 
 @dataclass(frozen=True, slots=True)
-class FLTrust(NeedsOneVector):
+class FLTrust(NeedsOneVector, Validated):
     """A mean weighted by the cosine similarity to a trusted vector (Cao et al., NDSS 2021).
 
     "FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping", Algorithm 2. Every other
@@ -31,10 +31,7 @@ class FLTrust(NeedsOneVector):
         trusted: The ID of the device with the root dataset.
     """
 
-    trusted: int
-
-    def __post_init__(self) -> None:
-        require(self.trusted >= 0, "trusted", self.trusted, "must be a device ID")
+    trusted: DeviceId
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         checked_count(self, vectors, context)

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import column_medians, mean_around_reducer
+from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
 from comlad.aggregation._protocol import Context, checked_count, unmet
@@ -150,8 +150,8 @@ class Bulyan:
             best = np.argmin(_scores(distances[np.ix_(remaining, remaining)], count))
             remaining = np.delete(remaining, best)
         selected = np.sort(np.delete(order, remaining))
-        mean = mean_around_reducer(column_medians, 0, n - 4 * context.f, None)
-        return by_columns(lambda block: mean(block[selected], True), vectors, rows=len(selected))
+        mean = mean_around_reducer((len(selected) - 1) // 2, n - 4 * context.f)
+        return by_columns(lambda block: mean(block[selected]), vectors, rows=len(selected))
 
 
 def _scores(distances: NDArray[np.float64], count: int, start: int = 0) -> NDArray[np.float64]:

@@ -62,5 +62,5 @@ class MeanOfSenders(NeedsOneVector):
         return sums / np.maximum(senders, 1)
 
 
-def _mean(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[np.float64]:
+def _mean(block: NDArray[np.floating]) -> NDArray[np.float64]:
     return np.asarray(block.mean(axis=0, dtype=np.float64))

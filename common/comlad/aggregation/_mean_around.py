@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import by_columns
-from comlad.aggregation._columns import column_means, column_medians, mean_around_reducer
+from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._protocol import ColumnReducer, Context, NeedsHonestMajority, checked_count
 from comlad.aggregation._trimmed_mean import Median, TrimmedMean, Trimming
 
@@ -24,15 +24,14 @@ class MeanAroundMedian(NeedsHonestMajority):
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the median)."""
-        return _kappa(Median().kappa(n, f), n, f)
+        return _kappa_around(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n, f = checked_count(self, vectors, context), context.f
-        reducer = mean_around_reducer(column_medians, (n - 1) // 2, n - f, context.weights)
-        return by_columns(reducer, vectors)
+        return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
-        return mean_around_reducer(column_medians, (n - 1) // 2, n - f, None)
+        return mean_around_reducer((n - 1) // 2, n - f)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,18 +47,18 @@ class Phocas(Trimming):
 
     def kappa(self, n: int, f: int) -> float:
         """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
-        return _kappa(TrimmedMean(self.trim).kappa(n, f), n, f)
+        return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         b = self.removed_count(n := checked_count(self, vectors, context), context.f)
-        return by_columns(mean_around_reducer(column_means, b, n - b, context.weights), vectors)
+        return by_columns(mean_around_reducer(b, n - b, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         b = self.removed_count(n, f)
-        return mean_around_reducer(column_means, b, n - b, None)
+        return mean_around_reducer(b, n - b)
 
 
-def _kappa(kappa: float, n: int, f: int) -> float:
+def _kappa_around(kappa: float, n: int, f: int) -> float:
     """The κ of averaging the n − f values nearest to a center c whose own κ is `kappa`.
 
     Let S be any n − f values, with mean x̄ and variance V. The averaged set replaces at most f

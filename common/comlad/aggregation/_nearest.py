@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from typing import Annotated
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,14 +16,15 @@ from comlad.aggregation._protocol import (
     require_enough,
     unmet,
 )
-from comlad.config import Decay, Validated, require
+from comlad.config import Decay, Validated
 from comlad.errors import ConfigError
 
+DeviceId = Annotated[int, lambda x: x >= 0, "must be a device ID"]
 MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that merges vectors"
 
 
 @dataclass(frozen=True, slots=True)
-class MoNNA(NeedsHonestMajority):
+class MoNNA(NeedsHonestMajority, Validated):
     """The mean of the n − f vectors nearest to a trusted vector (Farhadkhani et al., ICML 2023).
 
     "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts itself.
@@ -41,12 +43,9 @@ class MoNNA(NeedsHonestMajority):
         trusted: The ID of a device that is known to be honest.
     """
 
-    trusted: int
+    trusted: DeviceId
 
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        require(self.trusted >= 0, "trusted", self.trusted, "must be a device ID")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)

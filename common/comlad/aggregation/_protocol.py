@@ -49,15 +49,11 @@ class Context:
             return self
         return replace(self, f=self.f // int(self.weights[0]), weights=None)
 
-    def after(self, rows: int, n: int, f: int) -> "Context":
-        """The context after a pre-aggregator maps `rows` vectors to n, f of them Byzantine."""
-        if self.weights is not None or (n == rows and f == self.f):
-            return self
-        return replace(self, f=f, devices=self.devices if n == rows else None)
-
 
 # Maps a block of columns of the input, shape (n, w), to a new array of shape (n', w).
 ColumnTransform = Callable[[NDArray[np.floating]], NDArray[np.floating]]
+# Aggregates a block of columns, shape (n, w), into shape (w,); may run in several threads at once.
+ColumnReducer = Callable[[NDArray[np.floating]], Floats]
 
 
 class Aggregator(Protocol):
@@ -108,15 +104,6 @@ class PreAggregator(Protocol):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
         """The transformed vectors, shape (n', Q), with the same dtype."""
-
-
-class ColumnReducer(Protocol):
-    """A function that aggregates a block of columns; it may run in several threads at once."""
-
-    def __call__(
-        self, block: NDArray[np.floating], may_overwrite: bool = False
-    ) -> NDArray[np.float64]:
-        """Aggregate a block of shape (n, w) into shape (w,)."""
 
 
 @runtime_checkable

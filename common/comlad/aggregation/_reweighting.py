@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,7 +20,7 @@ from comlad.aggregation._distances import (
 from comlad.aggregation._gram import FactoredGram
 from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
 from comlad.aggregation._trimmed_mean import Median
-from comlad.config import PositiveFloat, PositiveInt, Validated, require
+from comlad.config import PositiveFloat, PositiveInt, Validated
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT = 1000
@@ -28,6 +28,7 @@ _EXACT = 1000
 _WEIGHT_TOLERANCE = 1e-12
 # Maximum correntropy stops when the norm of a step is at most this fraction of the bandwidth.
 _STEP_TOLERANCE = 1e-8
+_Radius = Annotated[float, lambda x: x > 0, "must be positive"]  # infinity clips nothing
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,18 +81,14 @@ class GeometricMedian(NeedsHonestMajority, Validated):
             return majority.astype(np.float64)
         smoothing = self.smoothing or 1e-6 * math.sqrt(square)
         distances = (norms(vectors) if self.start == "zero" else np.sqrt(squares))[rows]
-        copies, weights = as_factors(context.weights, len(vectors))[rows], None
+        copies, weights = as_factors(context.weights, len(vectors))[rows], np.zeros(len(rows))
         for _ in range(self.iterations):
             previous, weights = weights, copies / np.maximum(smoothing, distances)
             weights /= weights.sum()
-            if (
-                previous is not None
-                and (np.abs(weights - previous) <= _WEIGHT_TOLERANCE * previous).all()
-            ):
+            if (np.abs(weights - previous) <= _WEIGHT_TOLERANCE * previous).all():
                 break
             # From now on, z is a weighted mean of the vectors.
             distances = np.sqrt(squared_distances_to_mean(gram, weights))
-        assert weights is not None
         return weighted_sum(weights, vectors, rows)
 
 
@@ -147,7 +144,7 @@ def _kernel(squares: Floats, variance: float, copies: Floats) -> Floats:
 
 
 @dataclass(frozen=True, slots=True)
-class CenteredClipping(NeedsHonestMajority):
+class CenteredClipping(NeedsHonestMajority, Validated):
     """The mean of vectors clipped around the previous aggregate (Karimireddy et al., ICML 2021).
 
     Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization". It repeats
@@ -167,15 +164,11 @@ class CenteredClipping(NeedsHonestMajority):
         iterations: L, the number of iterations.
     """
 
-    radius: float | None = None
-    iterations: int = 3
+    radius: _Radius | None = None
+    iterations: PositiveInt = 3
 
     uses_previous = True
     uses_weights = True
-
-    def __post_init__(self) -> None:
-        require(self.radius is None or self.radius > 0, "radius", self.radius, "must be positive")
-        require(self.iterations >= 1, "iterations", self.iterations, "must be at least 1")
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n, dimension = checked_count(self, vectors, context), vectors.shape[1]

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Indices, by_columns
-from comlad.aggregation._columns import median_reducer, trimmed_mean_reducer
+from comlad.aggregation._columns import trimmed_mean_reducer
 from comlad.aggregation._copies import Weights
 from comlad.aggregation._protocol import (
     ColumnReducer,
@@ -103,10 +103,10 @@ class Median(NeedsHonestMajority):
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
         n = checked_count(self, vectors, context)
-        return by_columns(median_reducer(n, context.weights), vectors)
+        return by_columns(trimmed_mean_reducer((n - 1) // 2, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
-        return median_reducer(n)
+        return trimmed_mean_reducer((n - 1) // 2)
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context

@@ -202,9 +202,9 @@ def test_gives_a_coordinate_wise_aggregator_one_block_at_a_time() -> None:
         def column_reducer(self, n: int, f: int) -> ColumnReducer:
             median = super().column_reducer(n, f)
 
-            def rule(block: NDArray[np.floating], may_overwrite: bool = False) -> NDArray[Any]:
+            def rule(block: NDArray[np.floating]) -> NDArray[Any]:
                 widths.append(block.shape[1])
-                return median(block, may_overwrite)
+                return median(block)
 
             return rule
 

@@ -8,13 +8,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.aggregation import (
-    Mean,
-    MeanAroundMedian,
-    Median,
-    Phocas,
-    TrimmedMean,
-)
+from comlad.aggregation import Mean, MeanAroundMedian, Median, Phocas, TrimmedMean
 from comlad.aggregation._blocks import _LARGE, BLOCK, WIDE, by_columns
 from comlad.aggregation._columns import (
     _FEW,
@@ -54,14 +48,13 @@ def test_reduces_a_part_of_every_sorted_column() -> None:
 
 @pytest.mark.parametrize("n", [5, 6, _FEW, 30])
 @pytest.mark.parametrize("rule", [TrimmedMean(1), Median(), MeanAroundMedian(), Phocas(), Mean()])
-def test_overwrites_a_block_only_if_told(rule: Any, n: int) -> None:
+def test_does_not_overwrite_a_block(rule: Any, n: int) -> None:
     block = fresh_rng(n).normal(0, 1, (n, WIDE))
     before, column_reducer = block.copy(), rule.column_reducer(n, 1)
 
-    result = column_reducer(block)
+    column_reducer(block)
 
     assert (block == before).all()
-    assert (column_reducer(block, True) == result).all()
 
 
 @pytest.mark.parametrize("n", range(1, _FEW + 1))
@@ -117,3 +110,9 @@ def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
         found = SortedColumns(np.array, trim, tuple(copies))(block)
 
         assert found.tolist() == whole[trim : len(whole) - trim].tolist()
+
+
+def test_the_median_of_one_vector_is_a_new_array() -> None:
+    block = np.ones((1, WIDE))
+
+    assert not np.shares_memory(Median().column_reducer(1, 0)(block), block)
