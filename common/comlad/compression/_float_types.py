@@ -6,8 +6,6 @@ unbiased. Representable values stay unchanged, except that −0 becomes 0. Each 
 random number. The computation is exact, except that probabilities are multiples of 2^-53.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from math import frexp, isfinite, ldexp
 from typing import Any, Literal
 
@@ -16,7 +14,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._packing import largest_magnitude
-from comlad.compression._payload import Buffer, Payload, as_rows, malformed, not_finite
+from comlad.compression._payload import Buffer, Payload, malformed, not_finite
 from comlad.compression._protocol import Draws, Preserved
 
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]
@@ -42,45 +40,18 @@ class _Floats:
         is_short = values.nbytes <= _SHORT_BYTES
         return Payload(values, values.tobytes() if is_short else values.view(np.uint8).data)
 
-    def write_rows(self, matrix: NDArray[Any], draws: Sequence[Draws]) -> list[Payload]:
-        rows = as_rows(np.ascontiguousarray(matrix, self._dtype))
-        if rows[0].nbytes > _SHORT_BYTES:
-            return list(map(self.write, rows, draws))
-        return list(map(Payload, rows, map(np.ndarray.tobytes, rows)))
-
     def read(self, data: Buffer) -> NDArray[Any]:
         return np.frombuffer(data, self._dtype)
 
-    def read_rows(self, rows: Sequence[Buffer]) -> NDArray[Any]:
-        data = b"".join(rows) if len(rows) > 1 else rows[0]  # one long vector is not copied
-        return self.read(data).reshape(len(rows), -1)
 
-
-class _TwoBytes(ABC):
-    """A type with stochastic rounding, which needs each vector's own random draws."""
-
-    preserves: Preserved = "nothing"
-
-    @abstractmethod
-    def write(self, vector: NDArray[Any], draws: Draws) -> Payload: ...
-
-    @abstractmethod
-    def read(self, data: Buffer) -> NDArray[Any]: ...
-
-    def write_rows(self, matrix: NDArray[Any], draws: Sequence[Draws]) -> list[Payload]:
-        return list(map(self.write, as_rows(matrix), draws))
-
-    def read_rows(self, rows: Sequence[Buffer]) -> list[NDArray[Any]]:
-        return list(map(self.read, rows))
-
-
-class _Float16(_TwoBytes):
+class _Float16:
     """Values h · 2^e, sent as an int16 e and float16 numbers h with max |h| from 2^14 to 2^15.
 
     δ holds for fewer than 2^45 values: the spacing is 2^-10 times the power of two below a value,
     or at most 2^-38 times the largest value. Values of 65,504 · 2^1008 and above can overflow.
     """
 
+    preserves: Preserved = "nothing"
     delta = 2.0**-22
     # The range of e: from mapping the smallest float16 to the smallest float64, up to the largest
     # e at which every float16 still fits into a float64.
@@ -118,13 +89,14 @@ class _Float16(_TwoBytes):
         return halves.astype(np.float64) * ldexp(1, exponent)
 
 
-class _Bfloat16(_TwoBytes):
+class _Bfloat16:
     """The upper half of a float32 for each value.
 
     δ holds if no non-zero value is below 2^-126: the spacing is 2^-7 times the power of two below
     a value, but at least 2^-133. Values above the largest bfloat16 (about 2^128) can overflow.
     """
 
+    preserves: Preserved = "nothing"
     delta = 2.0**-16
 
     def size(self, count: int) -> int:

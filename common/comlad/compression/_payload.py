@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -97,11 +96,6 @@ def write_all(payloads: Sequence[Payload], matrix: NDArray[Any], rows: Sequence[
 def as_matrix(rows: Rows) -> NDArray[Any]:
     """Stack rows of equal length. A single row, which may be very long, is not copied."""
     return np.asarray(rows[0])[None] if len(rows) == 1 else np.asarray(rows)
-
-
-def as_rows(matrix: Rows) -> list[NDArray[Any]]:
-    """The rows of a matrix. Unlike `list`, this avoids numpy's slow IndexError at the end."""
-    return list(islice(matrix, len(matrix)))
 
 
 def check_indices(indices: Indices, count: int, dimension: int) -> None:

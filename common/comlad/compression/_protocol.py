@@ -10,7 +10,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._payload import Buffer, Indices, Message, Payload
-from comlad.config import replaces_only
+from comlad.config import Validated, replaces_only
 
 # The server chooses the kept coordinates: never, for each device, or once for the whole round.
 MaskScope = Literal["none", "device", "round"]
@@ -131,7 +131,7 @@ class Sparsifier(Compressor, Protocol):
         """The maximum size of the encoded indices."""
 
 
-class Quantizer:
+class Quantizer(Validated):
     """A base class for compressors that send all Q values in a fixed number of bits."""
 
     __slots__ = ()
@@ -159,7 +159,7 @@ def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    if not (len(vectors) and is_batched(compressor, "compress")):
+    if not (len(vectors) and is_batched(compressor.__class__, "compress")):
         return list(map(compressor.compress, vectors, draws))
     payloads: list[Payload] = []
     for batch in _batches(len(vectors), len(vectors[0])):
@@ -178,7 +178,7 @@ def read_all(
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    if is_batched(compressor, "read"):
+    if is_batched(compressor.__class__, "read"):
         read = cast("Any", compressor).read_batch
         batches = [
             read(messages[i], dimension, masks[i]) for i in _batches(len(messages), dimension)
@@ -191,16 +191,12 @@ def read_all(
     return payloads
 
 
-def is_batched(compressor: object, method: str) -> bool:
+@cache
+def is_batched(cls: type, method: str) -> bool:
     """Return True if there is a `METHOD_batch`, and no subclass has overridden only `METHOD`.
 
     Batch methods are internal to the built-in sparsifiers. They return checked results.
     """
-    return _has_batch_method(cast("Any", type(compressor)), method)
-
-
-@cache
-def _has_batch_method(cls: type, method: str) -> bool:
     return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
 
 

@@ -3,7 +3,7 @@
 import logging
 from dataclasses import dataclass
 from math import inf, isfinite, nan, sqrt
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,7 @@ from comlad.compression._protocol import Draws, Preserved, Quantizer
 from comlad.config import require
 
 # With more levels, a value would take more than 17 bits.
-MAX_LEVELS = 2**16 - 1
+_Levels = Annotated[int, lambda x: 1 <= x < 2**16, "must be from 1 to 65535"]
 # A byte holds five base-3 digits, lowest first: 0 for 0, 1 for ‖g‖∞, 2 for −‖g‖∞.
 _PLACES = 3 ** np.arange(5, dtype=np.uint8)
 _DIGITS = np.arange(3**5, dtype=np.uint8)[:, None] // _PLACES % 3  # the digits of each byte
@@ -49,11 +49,7 @@ class Qsgd(Quantizer):
 
     scale_count: ClassVar[int] = 1
 
-    levels: int
-
-    def __post_init__(self) -> None:
-        requirement = f"must be from 1 to {MAX_LEVELS}"
-        require(1 <= self.levels <= MAX_LEVELS, "levels", self.levels, requirement)
+    levels: _Levels
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)

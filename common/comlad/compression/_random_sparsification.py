@@ -8,12 +8,8 @@ from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._payload import Indices, Rows
 from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
 from comlad.compression._random_subsets import draw_subsets, keyed_subset
-from comlad.compression._sparsity import (
-    DataIndependentSparsifier,
-    check_keep,
-    kept_count,
-)
-from comlad.config import require
+from comlad.compression._sparsity import DataIndependentSparsifier, kept_count
+from comlad.config import PositiveInt, require
 
 _MASK_SCOPES: dict[str, MaskScope] = {"seeded": "device", "common": "round"}
 
@@ -50,12 +46,11 @@ class RandomSparsification(DataIndependentSparsifier):
     keep: int | float
     index: Literal["auto", "seeded", "common"] = "auto"
     dtype: ValueType = "float32"
-    parts: int = 1
+    parts: PositiveInt = 1
     scaled: bool = True
 
     def __post_init__(self) -> None:
-        check_keep(self.keep)
-        require(self.parts >= 1, "parts", self.parts, "must be at least 1")
+        DataIndependentSparsifier.__post_init__(self)
         is_allowed = self.parts == 1 or self.index == "common"
         requirement = 'must be 1 unless index = "common"'
         require(is_allowed, "parts", self.parts, requirement, code="conflict")

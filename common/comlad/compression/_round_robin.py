@@ -9,7 +9,7 @@ import numpy as np
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._payload import Indices
 from comlad.compression._protocol import MaskScope, Preserved
-from comlad.compression._sparsity import DataIndependentSparsifier, check_keep
+from comlad.compression._sparsity import DataIndependentSparsifier
 from comlad.rng import Stream, keyed_numbers, run_generator
 
 # A mask key consists of bytes that are fixed for the run, followed by the round number.
@@ -39,9 +39,6 @@ class RoundRobin(DataIndependentSparsifier):
     dtype: ValueType = "float32"
 
     parts: ClassVar[int] = 1
-
-    def __post_init__(self) -> None:
-        check_keep(self.keep)
 
     @property
     def mask_scope(self) -> MaskScope:

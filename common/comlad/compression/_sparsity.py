@@ -4,11 +4,9 @@ Sparsifiers process the vectors of many devices as one batch. Each single-vector
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
 """
 
-from collections.abc import Callable, Sequence
-from functools import lru_cache
-from itertools import groupby, repeat
+from collections.abc import Callable, Iterable, Sequence
+from itertools import repeat
 from math import lgamma, log
-from operator import attrgetter, getitem
 from typing import Any
 
 from numpy.typing import NDArray
@@ -22,25 +20,32 @@ from comlad.compression._payload import (
     Rows,
     SparseBatch,
     as_matrix,
-    as_rows,
     check_indices,
     wrong_size,
 )
 from comlad.compression._protocol import Draws, MaskScope, Sparsifier, is_batched
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
-from comlad.config import require
+from comlad.config import Validated, require
 
 # Stage 2 of a chain: compresses the values of a payload.
 SecondStage = Callable[[Payload, Draws], Payload]
 
 
-class BaseSparsifier:
+class BaseSparsifier(Validated):
     """Sends `keep` values as floats, and Rice-coded indices unless the server chose them."""
 
     __slots__ = ()
 
     keep: int | float
     dtype: ValueType
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        if isinstance(keep := self.keep, int):
+            require(keep >= 1, "keep", keep, "must be at least 1")
+        else:
+            hint = "use an integer for a number of coordinates"
+            require(0 < keep <= 1, "keep", keep, "must be a fraction above 0 and at most 1", hint)
 
     @property
     def mask_scope(self) -> MaskScope:
@@ -60,24 +65,23 @@ class BaseSparsifier:
         """The factor by which the kept values are multiplied, if any."""
         return None
 
-    def _sparsify(
-        self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws], rows: Rows
+    def _payloads(
+        self,
+        vectors: Sequence[NDArray[Any]],
+        draws: Sequence[Draws],
+        rows: Iterable[Indices],
+        second: SecondStage | None,
     ) -> list[Payload]:
         """Select, scale and encode each vector's values at its row of indices."""
-        floats, scale = FLOAT_TYPES[self.dtype], self._scale(len(vectors[0]))
-        indices, payloads = as_rows(rows), list[Payload]()
-        # Stacking float32 with float64 vectors would change how their scaled values are rounded.
-        for _, same_type in groupby(map(getitem, vectors, indices), attrgetter("dtype")):
-            matrix, start = as_matrix(list(same_type)), len(payloads)
-            payloads += floats.write_rows(matrix * scale if scale else matrix, draws[start:])
-        for payload, own in zip(payloads, indices, strict=True):
-            payload.indices = own
-        return payloads
-
-    def _with_codes(self, payloads: list[Payload], rows: Rows, dimension: int) -> list[Payload]:
-        """Add the Rice code of each row of indices, unless the server already knows them."""
+        dimension, payloads, kept = len(vectors[0]), [], []
+        write, scale = FLOAT_TYPES[self.dtype].write, self._scale(dimension)
+        for vector, own, indices in zip(vectors, draws, rows, strict=True):
+            payload = write(vector[indices] * scale if scale else vector[indices], own)
+            payload.indices = indices
+            payloads.append(second(payload, own) if second else payload)
+            kept.append(indices)
         if self.mask_scope == "none":
-            codes = encode_rows(as_matrix(rows), dimension)
+            codes = encode_rows(as_matrix(kept), dimension)
             for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
@@ -94,7 +98,10 @@ class BaseSparsifier:
         for found in set(map(len, values)) - {size}:
             raise wrong_size("values", found, size)
         kept = read_all_indices(self, codes, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
-        return SparseBatch(floats.read_rows(values), values, kept, codes)
+        if len(values) == 1 or self.dtype in TWO_BYTE_TYPES:
+            return SparseBatch([*map(floats.read, values)], values, kept, codes)
+        matrix = floats.read(b"".join(values)).reshape(len(values), -1)
+        return SparseBatch(matrix, values, kept, codes)
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return self.read_indices_batch([indices], dimension, [mask])[0]
@@ -147,16 +154,11 @@ class DataIndependentSparsifier(BaseSparsifier):
         second: SecondStage | None = None,
     ) -> list[Payload]:
         dimension = len(vectors[0])
-        if not second and self.dtype not in TWO_BYTE_TYPES and is_batched(self, "draw_indices"):
-            rows = self.draw_indices_batch(dimension, draws)
-            return self._with_codes(self._sparsify(vectors, draws, rows), rows, dimension)
-        # A device must finish its random quantization before the next device draws its indices.
-        payloads, drawn = [], []
-        for vector, own in zip(vectors, draws, strict=True):
-            drawn.append(self.draw_indices(dimension, own))
-            (payload,) = self._sparsify([vector], [own], drawn[-1:])
-            payloads.append(second(payload, own) if second else payload)
-        return self._with_codes(payloads, drawn, dimension)
+        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self.__class__, "draw_indices"):
+            # Lazy: a device must finish its random rounding before the next one draws its indices.
+            rows = (self.draw_indices(dimension, own) for own in draws)
+            return self._payloads(vectors, draws, rows, second)
+        return self._payloads(vectors, draws, self.draw_indices_batch(dimension, draws), None)
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         """The indices of the kept coordinates, ascending."""
@@ -173,7 +175,7 @@ def read_all_indices(
     masks: Sequence[Indices | None],
 ) -> Rows:
     """Decode and check the indices of each message."""
-    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
+    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier.__class__, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
     rows = list(map(sparsifier.read_indices, codes, repeat(dimension), masks))
     for indices in rows:
@@ -181,21 +183,9 @@ def read_all_indices(
     return rows
 
 
-def check_keep(keep: int | float) -> None:
-    """Raise ConfigError unless `keep` is a positive integer or a fraction of at most 1."""
-    if isinstance(keep, int):
-        require(keep >= 1, "keep", keep, "must be at least 1")
-    else:
-        hint = "use an integer for a number of coordinates"
-        require(0 < keep <= 1, "keep", keep, "must be a fraction above 0 and at most 1", hint)
-
-
-@lru_cache(typed=True)  # typed: keep = 1 is one coordinate, but keep = 1.0 is all of them
 def kept_count(keep: int | float, dimension: int) -> int:
-    """The number of kept coordinates of a vector of length Q."""
-    if isinstance(keep, int):
-        return keep
-    return max(1, round(keep * dimension))
+    """The number of kept coordinates: keep = 1 is one of them, but keep = 1.0 is all Q."""
+    return keep if isinstance(keep, int) else max(1, round(keep * dimension))
 
 
 def subset_bits(dimension: int, kept: int) -> float:

@@ -11,12 +11,9 @@ from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
 from comlad.compression._payload import Indices, Payload, Rows, as_matrix
 from comlad.compression._protocol import Draws, Preserved
-from comlad.compression._sparsity import BaseSparsifier, SecondStage, check_keep
-from comlad.config import require
+from comlad.compression._sparsity import BaseSparsifier, SecondStage
+from comlad.config import PositiveInt, require
 from comlad.errors import MessageError
-
-# Up to this length, sorting all keys is fastest.
-_SHORT = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +37,7 @@ class TopK(BaseSparsifier):
 
     keep: int | float
     dtype: ValueType = "float32"
-    chunk: int | None = None
-
-    def __post_init__(self) -> None:
-        check_keep(self.keep)
-        require(self.chunk is None or self.chunk >= 1, "chunk", self.chunk, "must be at least 1")
+    chunk: PositiveInt | None = None
 
     @property
     def preserves(self) -> Preserved:
@@ -64,18 +57,15 @@ class TopK(BaseSparsifier):
         draws: Sequence[Draws],
         second: SecondStage | None = None,
     ) -> list[Payload]:
-        dimension = len(vectors[0])
+        n, dimension = len(vectors), len(vectors[0])
         if self.chunk is None:
-            keys = -np.abs(as_matrix(vectors))
-            keys[np.isnan(keys)] = -np.inf
-            indices = smallest_indices(keys, self.kept_count(dimension))
+            counts = np.full(n, self.kept_count(dimension))
+            flat = _largest_of_rows(as_matrix(vectors), counts)
+            rows = list(flat.reshape(n, -1) - dimension * np.arange(n)[:, None])
         else:
             _, counts = self._chunks(dimension)
-            indices = [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
-        payloads = self._sparsify(vectors, draws, indices)
-        if second is not None:
-            payloads = list(map(second, payloads, draws))
-        return self._with_codes(payloads, indices, dimension)
+            rows = [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
+        return self._payloads(vectors, draws, rows, second)
 
     def read_indices_batch(
         self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
@@ -120,19 +110,4 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     if np.count_nonzero(chosen) > counts.sum():
         equal, room = keys == limits, counts - (largest > limits).sum(axis=1)
         chosen &= ~equal | (equal.cumsum(axis=1) <= room[:, None])
-    return np.flatnonzero(chosen)
-
-
-def smallest_indices(keys: NDArray[Any], count: int) -> Rows:
-    """The indices of each row's `count` smallest keys, ascending; ties go to the lowest index."""
-    if keys.shape[1] <= _SHORT:
-        return np.sort(keys.argsort(kind="stable")[:, :count])
-    return [_smallest_of_many(row, count) for row in keys]
-
-
-def _smallest_of_many(keys: NDArray[Any], count: int) -> Indices:
-    threshold = np.partition(keys, count - 1)[count - 1]
-    chosen = keys < threshold
-    equal = np.flatnonzero(keys == threshold)
-    chosen[equal[: count - np.count_nonzero(chosen)]] = True
     return np.flatnonzero(chosen)

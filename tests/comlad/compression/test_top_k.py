@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 from samples import dense, draws, fresh_rng, kept_indices, repeatable
 
 from comlad.compression import TopK
-from comlad.compression._top_k import smallest_indices
 from comlad.errors import MessageError
 
 
@@ -84,14 +83,13 @@ keys = st.lists(st.sampled_from([-np.inf, -2.5, -0.0, 0.0, 1.0, 7.0, np.inf]), m
 
 @settings(repeatable, max_examples=100)
 @given(keys, st.data())
-def test_smallest_indices_agree_with_a_stable_sort(
-    numbers: list[float], data: st.DataObject
-) -> None:
+def test_agrees_with_a_stable_sort(numbers: list[float], data: st.DataObject) -> None:
     count = data.draw(st.integers(1, len(numbers)))
 
-    (indices,) = smallest_indices(np.array([numbers]), count)
+    payload = TopK(count).compress(np.array(numbers), draws())
 
-    assert indices.tolist() == sorted(sorted(range(len(numbers)), key=numbers.__getitem__)[:count])
+    order = sorted(range(len(numbers)), key=lambda index: -abs(numbers[index]))
+    assert kept_indices(payload) == sorted(order[:count])
 
 
 @pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (70_001, 4096)])
