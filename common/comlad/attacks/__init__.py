@@ -12,14 +12,17 @@ from comlad.attacks._backdoor import (
     BoundedBackdoor,
     DistributedBackdoor,
     ModelReplacement,
-    OptimalBackdoor,
 )
 from comlad.attacks._compressed import Lone, QuantizerRange
 from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
 from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._mimic import Mimic, Oldest
 from comlad.attacks._noise import Constant, Gaussian, NonFinite, Zero
-from comlad.attacks._optimal import OptimalALittleIsEnough, OptimalInnerProductManipulation
+from comlad.attacks._optimal import (
+    OptimalALittleIsEnough,
+    OptimalBackdoor,
+    OptimalInnerProductManipulation,
+)
 from comlad.attacks._perturbed_mean import ALittleIsEnough, MinMax, MinSum
 from comlad.attacks._protocol import (
     Attack,

@@ -4,9 +4,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.attacks._wrong_data import LabelFlip
 from comlad.compression import (
     Draws,
@@ -19,8 +18,6 @@ from comlad.compression import (
 from comlad.config import PositiveFloat, PositiveInt, Validated, require
 from comlad.estimators import StateVectors
 from comlad.problems import Objective
-
-Vector = NDArray[np.float64]
 
 _PROGRESS = "progress"  # x* − x_0
 

@@ -3,17 +3,14 @@
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.aggregation import Aggregation
-from comlad.attacks._optimal import aggregator_effect
-from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.attacks._protocol import Vector, View
+from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
 from comlad.problems import Objective, Trigger
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Backdoor:
+class Backdoor(Validated):
     """Honest training on samples with a trigger and the target label (data poisoning).
 
     Gu et al., "BadNets", arXiv 1708.06733. The run reports the metric `attack_success_rate`.
@@ -27,19 +24,19 @@ class Backdoor:
     """
 
     trigger: Trigger | None = None
-    fraction: float = 0.5
+    fraction: Fraction = 0.5
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         if self.trigger is None:
             object.__setattr__(self, "trigger", Trigger())
-        require(0 < self.fraction <= 1, "fraction", self.fraction, "must be in (0, 1]")
 
     def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
         """The objective of the attacker with this rank among all `attackers`, in order of id."""
         assert self.trigger is not None
         return self.trigger.poisoned(objective, self.fraction)
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.honest
 
 
@@ -57,15 +54,10 @@ class ModelReplacement(Backdoor):
         f: The number of Byzantine devices (default: the number in the run).
     """
 
-    boost: float | None = None
-    f: int | None = None
+    boost: PositiveFloat | None = None
+    f: NonNegativeInt | None = None
 
-    def __post_init__(self) -> None:
-        Backdoor.__post_init__(self)
-        _require_positive("boost", self.boost)
-        require((self.f or 0) >= 0, "f", self.f, "must be at least 0")
-
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         boost = self.boost or view.device_count / (self.f or 1)
         return boost * view.honest
 
@@ -83,19 +75,15 @@ class DistributedBackdoor(Backdoor):
         boost: The multiplier of the update; the paper's single-shot attack uses 100.
     """
 
-    boost: float = 1.0
+    boost: PositiveFloat = 1.0
 
     divides_trigger = True
-
-    def __post_init__(self) -> None:
-        Backdoor.__post_init__(self)
-        _require_positive("boost", self.boost)
 
     def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
         assert self.trigger is not None
         return self.trigger.poisoned(objective, self.fraction, rank, attackers)
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return self.boost * view.honest
 
 
@@ -113,59 +101,8 @@ class BoundedBackdoor(Backdoor):
             it computes too).
     """
 
-    norm: float | None = None
+    norm: PositiveFloat | None = None
 
-    def __post_init__(self) -> None:
-        Backdoor.__post_init__(self)
-        _require_positive("norm", self.norm)
-
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         bound = self.norm or float(np.linalg.norm(view.coded_gradient(view.task)))
         return bound / (float(np.linalg.norm(view.honest)) or 1.0) * view.honest
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OptimalBackdoor(Backdoor):
-    """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
-
-    The attacker wants the aggregate to be M + p, where M is the honest mean. In every round, it
-    simulates the aggregator on f copies of six candidates, and sends the one that comes closest:
-    M + (n/f) p, which is exact for the mean; M plus p scaled to 0.5, 1 or 2 times the median
-    distance of honest vectors from M; and M + z σ sign(p) for z = 0.7 or 3, where σ is their
-    standard deviation (as in Baruch et al., NeurIPS 2019). The simulation ignores compression.
-
-    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
-
-    Args:
-        aggregator: The aggregator to attack, as a table (default in an experiment file:
-            [aggregator]).
-        f: The number of Byzantine devices (default in an experiment file: the number in the run).
-        tolerate: The number of Byzantine devices that the aggregator expects (default: f, or in an
-            experiment file [devices] tolerate).
-    """
-
-    aggregator: Aggregation
-    f: int
-    tolerate: int | None = None
-    fraction: float = 1.0
-
-    uses_honest_vectors = True
-
-    def __post_init__(self) -> None:
-        Backdoor.__post_init__(self)
-        require(self.f >= 0, "f", self.f, "must be at least 0")
-        require((self.tolerate or 0) >= 0, "tolerate", self.tolerate, "must be at least 0")
-
-    def __call__(self, view: View) -> NDArray[np.float64]:
-        honest, push, f = view.honest_vectors, view.honest, max(self.f, 1)
-        tolerate = f if self.tolerate is None else self.tolerate
-        effect = aggregator_effect(view, self.aggregator, f, tolerate)
-        inlier = push * np.sqrt(np.median(honest.squared_distances) / (push @ push or 1))
-        shifts = [push * (len(honest) + f) / f, inlier / 2, inlier, inlier * 2]
-        shifts += [z * honest.deviation * np.sign(push) for z in (0.7, 3)]
-        candidates = [honest.mean + shift for shift in shifts]
-        return min(candidates, key=lambda vector: float(np.linalg.norm(effect(vector) - push)))
-
-
-def _require_positive(key: str, value: float | None) -> None:
-    require(value is None or 0 < value < np.inf, key, value, "must be a positive number")

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Gain, Vector, View
 from comlad.compression import ChunkQuantization, Payload, TopK, chain_stages
-from comlad.config import Decay, Fraction, Validated, require
+from comlad.config import Decay, Fraction, Validated
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 
@@ -36,7 +36,7 @@ class Lone(Validated):
 
     uses_honest_vectors = True
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         is_sent, norm = _honest_messages(view)
         vector = -self.next_state(view)[_DIRECTION]
         if is_sent.all() or not isinstance(chain_stages(view.compressor)[0], TopK):
@@ -63,7 +63,7 @@ def _honest_messages(view: View) -> tuple[NDArray[np.bool_], float]:
 
 
 @dataclass(frozen=True, slots=True)
-class QuantizerRange:
+class QuantizerRange(Validated):
     """The honest quantized message with an inflated range.
 
     A quantized vector consists of a small code per coordinate and a range: [a, b] for two levels
@@ -78,15 +78,12 @@ class QuantizerRange:
         factor: The multiplier, at least 1.
     """
 
-    factor: float = 1000.0
-
-    def __post_init__(self) -> None:
-        require(1 <= self.factor < np.inf, "factor", self.factor, "must be finite and at least 1")
+    factor: Gain = 1000.0
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.factor > 1 else "factor = 1 sends the honest vector; try factor = 1000"
 
-    def __call__(self, view: View) -> NDArray[np.float64] | Payload:
+    def __call__(self, view: View) -> Vector | Payload:
         quantizer = chain_stages(view.compressor)[-1]
         if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
             return view.compress(self.factor * view.honest)

@@ -6,7 +6,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import Fraction, NonNegativeInt, PositiveInt, Validated
 from comlad.estimators import StateVectors
 
@@ -30,7 +30,7 @@ class Crash(Validated):
         reason = f"since = {self.since} is after the last round, which is {rounds - 1}"
         return None if self.since < rounds else reason
 
-    def __call__(self, view: View) -> NDArray[np.float64] | None:
+    def __call__(self, view: View) -> Vector | None:
         return None if view.round >= self.since else view.honest
 
 
@@ -48,7 +48,7 @@ class _DelayedAttack(Validated):
         reason = f"delay = {self.delay} is too long for a run of {rounds} rounds"
         return None if self.delay < rounds else reason
 
-    def _state_with(self, view: View, array: NDArray[np.float64]) -> StateVectors:
+    def _state_with(self, view: View, array: Vector) -> StateVectors:
         oldest = view.round - self.delay
         state = {key: value for key, value in view.state.items() if int(key) > oldest}
         return {**state, str(view.round): array}
@@ -65,7 +65,7 @@ class Straggler(_DelayedAttack):
 
     uses_gradients = True
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         model = view.state.get(str(view.round - self.delay))
         return view.honest if model is None else view.coded_gradient(view.task, model=model)
 
@@ -83,7 +83,7 @@ class Replay(_DelayedAttack):
     Attacker knowledge: its own honest vectors.
     """
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.state.get(str(view.round - self.delay), view.honest)
 
     def next_state(self, view: View) -> StateVectors:
@@ -108,7 +108,7 @@ class BitFlip(Validated):
     bit: Literal["sign", "any"] = "sign"
     rate: Fraction = 1.0
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         width = len(view.honest)
         changed = view.rng.random(width) < self.rate
         sign = self.bit == "sign"

@@ -3,10 +3,9 @@
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.attacks._honest_vectors import HonestVectors, unit
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import PositiveInt, Validated
 from comlad.estimators import StateVectors
 
@@ -34,7 +33,7 @@ class Mimic(Validated):
 
     uses_honest_vectors = True
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         z = self.next_state(view)["direction"]
         honest = view.honest_vectors
         return honest[honest.cached((self, "row", id(z)), lambda: honest.project(z).argmax())]
@@ -72,5 +71,5 @@ class Oldest:
 
     uses_honest_vectors = True
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.honest_vectors[int(np.argmax(view.honest_vectors.staleness or 0))]

@@ -4,9 +4,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import FiniteFloat, NonNegativeFloat, Validated
 
 
@@ -17,7 +16,7 @@ class Zero:
     Attacker knowledge: none.
     """
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return np.zeros_like(view.honest)
 
 
@@ -33,7 +32,7 @@ class Constant(Validated):
 
     value: FiniteFloat = -100.0
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return np.full_like(view.honest, self.value)
 
 
@@ -49,7 +48,7 @@ class NonFinite:
 
     value: Literal["nan", "inf", "-inf"] = "nan"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return np.full_like(view.honest, float(self.value))
 
 
@@ -76,7 +75,7 @@ class Gaussian(Validated):
             return None
         return "deviation = 0 sends the honest vector; use a positive value"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         own = view.honest
         scale = self.deviation
         if self.relative:

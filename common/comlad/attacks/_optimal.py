@@ -7,20 +7,20 @@ from typing import Literal
 
 import numpy as np
 from numpy.random import Generator, Philox
-from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation, Context
+from comlad.attacks._backdoor import Backdoor
 from comlad.attacks._honest_vectors import HonestVectors
-from comlad.attacks._protocol import View
-from comlad.config import NonNegativeInt, PositiveInt, Validated, error_context, require
+from comlad.attacks._protocol import Vector, View
+from comlad.config import Fraction, NonNegativeInt, PositiveInt, Validated, error_context, require
 
 # The constants of ByzFL's line search.
 _FIRST_STEP, _CONTRACTION = 10.0, 0.8
 
 
-@dataclass(frozen=True, slots=True)
-class _OptimalAttack(Validated, ABC):
-    """A line search for the factor τ that moves the aggregate farthest from the honest mean.
+@dataclass(frozen=True)  # without slots, which would rule out a second base with fields
+class _KnowsAggregator(Validated):
+    """An attack that knows the honest vectors and the server's aggregator.
 
     Args:
         aggregator: The aggregator to attack, as a table (default in an experiment file:
@@ -28,24 +28,33 @@ class _OptimalAttack(Validated, ABC):
         f: The number of Byzantine devices (default in an experiment file: the number in the run).
         tolerate: The number of Byzantine devices that the aggregator expects (default: f, or in an
             experiment file [devices] tolerate).
-        evaluations: The number of values of τ to try.
     """
 
     aggregator: Aggregation
     f: NonNegativeInt
     tolerate: NonNegativeInt | None = None
-    evaluations: PositiveInt = 20
 
     uses_honest_vectors = True
 
+
+@dataclass(frozen=True, slots=True)
+class _OptimalAttack(_KnowsAggregator, ABC):
+    """A line search for the factor τ that moves the aggregate farthest from the honest mean.
+
+    Args:
+        evaluations: The number of values of τ to try.
+    """
+
+    evaluations: PositiveInt = 20
+
     @abstractmethod
-    def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
         """The message for a factor, shape (width,)."""
 
     def check(self, devices: int) -> None:
         require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
         with error_context("aggregator"):
-            self.aggregator.check_run(devices, self._tolerated)
+            self.aggregator.check_run(devices, self.f if self.tolerate is None else self.tolerate)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.f == 0:
@@ -54,16 +63,12 @@ class _OptimalAttack(Validated, ABC):
             return "evaluations = 1 tries only the factor 0; use at least 2"
         return None
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.honest_vectors.cached(self, lambda: self._worst(view))
 
-    @property
-    def _tolerated(self) -> int:
-        return self.f if self.tolerate is None else self.tolerate
-
-    def _worst(self, view: View) -> NDArray[np.float64]:
+    def _worst(self, view: View) -> Vector:
         honest = view.honest_vectors
-        effect = aggregator_effect(view, self.aggregator, self.f, self._tolerated)
+        effect = aggregator_effect(view, self.aggregator, self.f, self.tolerate)
 
         def error(tau: float) -> float:
             difference = effect(self.vector(honest, tau))
@@ -89,7 +94,7 @@ class OptimalALittleIsEnough(_OptimalAttack):
 
     direction: Literal["minus", "plus"] = "plus"
 
-    def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
         return honest.mean + (tau if self.direction == "plus" else -tau) * honest.deviation
 
 
@@ -103,23 +108,48 @@ class OptimalInnerProductManipulation(_OptimalAttack):
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
     """
 
-    def vector(self, honest: HonestVectors, tau: float) -> NDArray[np.float64]:
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
         return -tau * honest.mean
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OptimalBackdoor(_KnowsAggregator, Backdoor):
+    """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
+
+    The attacker wants the aggregate to be M + p, where M is the honest mean. In every round, it
+    simulates the aggregator on f copies of six candidates, and sends the one that comes closest:
+    M + (n/f) p, which is exact for the mean; M plus p scaled to 0.5, 1 or 2 times the median
+    distance of honest vectors from M; and M + z σ sign(p) for z = 0.7 or 3, where σ is their
+    standard deviation (as in Baruch et al., NeurIPS 2019). The simulation ignores compression.
+
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
+    """
+
+    fraction: Fraction = 1.0
+
+    def __call__(self, view: View) -> Vector:
+        honest, push, f = view.honest_vectors, view.honest, max(self.f, 1)
+        effect = aggregator_effect(view, self.aggregator, f, self.tolerate)
+        inlier = push * np.sqrt(np.median(honest.squared_distances) / (push @ push or 1))
+        shifts = [push * (len(honest) + f) / f, inlier / 2, inlier, inlier * 2]
+        shifts += [z * honest.deviation * np.sign(push) for z in (0.7, 3)]
+        candidates = [honest.mean + shift for shift in shifts]
+        return min(candidates, key=lambda vector: float(np.linalg.norm(effect(vector) - push)))
+
+
 def aggregator_effect(
-    view: View, aggregator: Aggregation, f: int, tolerate: int
-) -> Callable[[NDArray[np.float64]], NDArray[np.float64]]:
+    view: View, aggregator: Aggregation, f: int, tolerate: int | None
+) -> Callable[[Vector], Vector]:
     """Return a function that maps the attackers' common vector to aggregate − M."""
     honest = view.honest_vectors
     count, width = honest.vectors.shape
     rows = np.empty((count + f, width))
-    rows[:count] = honest.vectors
+    rows[:count], expected = honest.vectors, f if tolerate is None else tolerate
 
-    def effect(vector: NDArray[np.float64]) -> NDArray[np.float64]:
+    def effect(vector: Vector) -> Vector:
         rows[count:] = vector
         rng, devices = Generator(Philox(view.round)), tuple(range(len(rows)))
-        return aggregator(rows, Context(f=tolerate, generator=rng, devices=devices)) - honest.mean
+        return aggregator(rows, Context(expected, rng, devices)) - honest.mean
 
     return effect
 

@@ -6,10 +6,9 @@ from statistics import NormalDist
 from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.attacks._honest_vectors import HonestVectors, unit
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import FiniteFloat, NonNegativeInt, PositiveFloat, Validated, require
 from comlad.errors import ConfigError
 
@@ -52,7 +51,7 @@ class ALittleIsEnough(Validated):
             return f"f = {self.f} of n = {devices} devices gives z = {z:.2g}; try z = 1.5"
         return "z = 0 sends the honest mean; try z = 1.5" if self.z == 0 else None
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         honest, n, z = view.honest_vectors, view.participants or view.device_count, self.z
         if z is None:
             z = largest_z(n, n - len(honest.vectors) if self.f is None else self.f)
@@ -90,10 +89,10 @@ class MinMax(Validated):
 
     uses_honest_vectors = True
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.honest_vectors.cached(self, lambda: self._vector(view.honest_vectors))
 
-    def _vector(self, honest: HonestVectors) -> NDArray[np.float64]:
+    def _vector(self, honest: HonestVectors) -> Vector:
         if self.direction == "std":
             p = -honest.deviation
         else:
@@ -104,7 +103,7 @@ class MinMax(Validated):
         gamma = largest if self.start is None else _search(is_allowed, self.start)
         return honest.mean + gamma * p
 
-    def _bound(self, honest: HonestVectors, p: NDArray[np.float64]) -> tuple[float, _Predicate]:
+    def _bound(self, honest: HonestVectors, p: Vector) -> tuple[float, _Predicate]:
         """The largest allowed γ, and a predicate that tests a given γ."""
         # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
         squares, along, p_squared = honest.gram.diagonal(), honest.project(p), float(p @ p)
@@ -123,7 +122,7 @@ class MinSum(MinMax):
     Attacker knowledge: the vectors of all honest devices.
     """
 
-    def _bound(self, honest: HonestVectors, p: NDArray[np.float64]) -> tuple[float, _Predicate]:
+    def _bound(self, honest: HonestVectors, p: Vector) -> tuple[float, _Predicate]:
         # After subtracting Σ_i ‖c_i − M‖² and dividing by H, this is γ²‖p‖² ≤ max_i ‖c_i − M‖².
         largest, p_squared = honest.squared_distances.max(), float(p @ p)
         return float(np.sqrt(largest / p_squared)), lambda g: g * g * p_squared <= largest

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Protocol, cast, runtime_checkable
+from typing import Annotated, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
@@ -15,6 +15,9 @@ from comlad.compression import Compressor, Payload
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import FiniteSumObjective, Objective
+
+Vector = NDArray[np.float64]
+Gain = Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -46,18 +49,18 @@ class View:
         participants: The number of devices that participate in a round; None means all.
     """
 
-    honest: NDArray[np.float64]
+    honest: Vector
     round: int
     device: int
     device_count: int
     task: int
     subsets: NDArray[np.intp]
-    model: NDArray[np.float64]
+    model: Vector
     permutation: NDArray[np.intp] | None
     objective: Objective
     coding: Coding
     compressor: Compressor
-    compress: Callable[[NDArray[np.float64]], Payload]
+    compress: Callable[[Vector], Payload]
     generator: Callable[[], Generator]
     honest_vectors: HonestVectors
     state: StateVectors = field(default_factory=dict)
@@ -78,9 +81,9 @@ class View:
     def coded_gradient(
         self,
         task: int,
-        model: NDArray[np.float64] | None = None,
-        weights: NDArray[np.float64] | None = None,
-    ) -> NDArray[np.float64]:
+        model: Vector | None = None,
+        weights: Vector | None = None,
+    ) -> Vector:
         """Compute the coded gradient of a task, shape (width,), from its d gradients.
 
         Args:
@@ -124,7 +127,7 @@ class Attack(Protocol):
     attack that needs gradients or data sets `uses_gradients = True`; scripts provide neither.
     """
 
-    def __call__(self, view: View) -> NDArray[np.float64] | Payload | None:
+    def __call__(self, view: View) -> Vector | Payload | None:
         """Return the message of a Byzantine device, without modifying the arrays of `view`.
 
         A vector of shape (width,) replaces `view.honest` and is compressed in the same way. A

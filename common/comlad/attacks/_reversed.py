@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Gain, Vector, View
 from comlad.config import Decay, FiniteFloat, NonNegativeInt, Validated, require
 
 # Keeps the attack's norm below an honest norm even after rounding to float32.
@@ -45,7 +44,7 @@ class SignFlip(Validated):
     def own_factor(self) -> float | None:
         return self.factor if self.target == "own" else None
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         if self.target == "own":
             return self.factor * view.honest
         if self.target == "mean":
@@ -54,7 +53,7 @@ class SignFlip(Validated):
 
 
 @dataclass(frozen=True, slots=True)
-class GradientAscent:
+class GradientAscent(Validated):
     """The device's own honest vector times −c (reversed gradient).
 
     The released code of DRACO (Chen et al., ICML 2018) uses c = 100.
@@ -65,16 +64,13 @@ class GradientAscent:
         factor: c, at least 1.
     """
 
-    factor: float = 1.0
-
-    def __post_init__(self) -> None:
-        require(1 <= self.factor < np.inf, "factor", self.factor, "must be finite and at least 1")
+    factor: Gain = 1.0
 
     @property
     def own_factor(self) -> float:
         return -self.factor
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return self.own_factor * view.honest
 
 
@@ -100,7 +96,7 @@ class InnerProductManipulation(Validated):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.epsilon != -1 else "epsilon = -1 sends the honest mean; try 0.1"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return -self.epsilon * view.honest_vectors.mean
 
 
@@ -124,7 +120,7 @@ class FallOfEmpires(Validated):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.tau != 0 else "tau = 0 sends the honest mean; use a value above 1"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return (1 - self.tau) * view.honest_vectors.mean
 
 
@@ -153,7 +149,7 @@ class NormHiding(Validated):
         f = self.f or 0
         require(2 * f < devices, "f", f, f"must be under half of the {devices} devices")
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         norms, n = np.sort(view.honest_vectors.norms), view.participants or view.device_count
         f = n - len(norms) if self.f is None else self.f
         kept = math.ceil((1 - self.beta) * n)

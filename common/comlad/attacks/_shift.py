@@ -4,16 +4,13 @@ from dataclasses import dataclass
 
 import numpy as np
 from numpy.random import Generator, Philox
-from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation
 from comlad.attacks._honest_vectors import unit
 from comlad.attacks._optimal import aggregator_effect
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import FiniteFloat, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
-
-Vector = NDArray[np.float64]
 
 _FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
 
@@ -79,8 +76,7 @@ class Shift(Validated):
             return honest.mean + shift
         assert self.aggregator is not None
         f = (view.participants or view.device_count) - len(honest.vectors)
-        tolerate = f if self.tolerate is None else self.tolerate
-        effect = aggregator_effect(view, self.aggregator, f, tolerate)
+        effect = aggregator_effect(view, self.aggregator, f, self.tolerate)
         vectors = (honest.mean + factor * shift for factor in _FACTORS)
         return max(vectors, key=lambda vector: float(effect(vector) @ p))
 

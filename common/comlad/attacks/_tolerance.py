@@ -3,16 +3,15 @@
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.attacks._adaptive import without_local_steps
-from comlad.attacks._protocol import View
-from comlad.config import require
+from comlad.attacks._protocol import Vector, View
+from comlad.config import PositiveFloat, Validated
 from comlad.problems import Trigger, rounding_bound
 
 
 @dataclass(frozen=True, slots=True)
-class ToleranceBackdoor:
+class ToleranceBackdoor(Validated):
     """The honest update, shifted toward a backdoor by less than a rounding tolerance.
 
     Each coordinate moves by `size` τ max|g| in the direction of the gradient on samples with the
@@ -27,16 +26,16 @@ class ToleranceBackdoor:
     """
 
     trigger: Trigger | None = None
-    size: float = 1.8
+    size: PositiveFloat = 1.8
 
     uses_gradients = True
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         if self.trigger is None:
             object.__setattr__(self, "trigger", Trigger())
-        require(0 < self.size < np.inf, "size", self.size, "must be a positive number")
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         assert self.trigger is not None
         clean = without_local_steps(view.objective)
         wanted = self.trigger.poisoned(clean).gradients(view.model, view.subsets).sum(axis=0)

@@ -4,9 +4,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.attacks._protocol import View
+from comlad.attacks._protocol import Vector, View
 from comlad.config import FiniteFloat, Validated
 from comlad.errors import ConfigError
 from comlad.problems import LabelledObjective, Objective
@@ -28,7 +27,7 @@ class LabelFlip:
             raise ConfigError("the attack requires a problem with labels", code="conflict")
         return objective.with_flipped_labels()
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         return view.honest
 
 
@@ -55,7 +54,7 @@ class WrongTask:
     def uses_gradients(self) -> bool:
         return self.choose == "next"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         if self.choose == "next":
             return view.coded_gradient((view.task + 1) % view.device_count)
         honest = view.honest_vectors
@@ -82,7 +81,7 @@ class PartialCorruption(Validated):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.factor != 1 else "factor = 1 sends the honest vector; try factor = -2"
 
-    def __call__(self, view: View) -> NDArray[np.float64]:
+    def __call__(self, view: View) -> Vector:
         weights = np.ones(len(view.subsets))
         weights[view.rng.integers(len(weights))] = self.factor
         return view.coded_gradient(view.task, weights=weights)
