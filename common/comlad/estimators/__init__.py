@@ -1,12 +1,6 @@
 """Gradient estimators: what a device compresses, and how the server reconstructs its gradient."""
 
 from comlad.config import Registry
-from comlad.estimators._base import (
-    ESTIMATE,
-    aggregates_messages,
-    learns_from_messages,
-    sends_gradients,
-)
 from comlad.estimators._error_feedback import (
     ByzDm21,
     ByzVrDm21,
@@ -18,6 +12,7 @@ from comlad.estimators._error_feedback import (
 )
 from comlad.estimators._momentum import Plain, RoSdhb, WorkerMomentum
 from comlad.estimators._protocol import (
+    ESTIMATE,
     LAST_MODEL,
     CompressionBounds,
     Estimator,
@@ -26,7 +21,10 @@ from comlad.estimators._protocol import (
     StateSize,
     StateVectors,
     Vector,
+    aggregates_messages,
     fingerprint,
+    learns_from_messages,
+    sends_gradients,
 )
 from comlad.estimators._variance_reduction import ByzDashaPage, ByzVrMarina, Diana
 

@@ -4,12 +4,14 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal, Self
 
 from comlad.config import Fraction, Probability, Validated
-from comlad.estimators._base import ESTIMATE, ReplicatedEstimator, Start, require_contractive
 from comlad.estimators._protocol import (
+    ESTIMATE,
     LAST_MODEL,
     CompressionBounds,
     Estimator,
     LocalGradient,
+    ReplicatedEstimator,
+    Start,
     StateSize,
     StateVectors,
     Vector,
@@ -31,7 +33,7 @@ class ErrorFeedbackEstimator(ReplicatedEstimator):
     start: Start
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        require_contractive(bounds)
+        bounds.require_contractive()
         return self
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
@@ -41,12 +43,12 @@ class ErrorFeedbackEstimator(ReplicatedEstimator):
         return target - state.get(ESTIMATE, 0.0), state
 
 
+@dataclass(frozen=True, slots=True)
 class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
     """Error feedback whose target is a momentum; η is the weight of the new gradient."""
 
-    __slots__ = ()
-
-    eta: Fraction
+    eta: Fraction = 0.1
+    start: Start = "cold"
 
     def _average(self, new: Vector, state: StateVectors, name: str, elapsed: int) -> Vector:
         """The named momentum after adding a new vector."""
@@ -93,17 +95,12 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
             which is sent uncompressed.
     """
 
-    eta: Fraction = 0.1
-    start: Start = "cold"
-
     state_size: ClassVar[StateSize] = StateSize(server=1, device=2)
+    _recovered = ESTIMATE, _FIRST
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         v = self._average(local.gradient, state, _FIRST, local.elapsed)
         return v, {**state, _FIRST: v}
-
-    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        return dict.fromkeys((ESTIMATE, _FIRST), server_state[ESTIMATE])
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,18 +123,13 @@ class ByzDm21(ErrorFeedbackMomentum):
             gradient, which is sent uncompressed.
     """
 
-    eta: Fraction = 0.1
-    start: Start = "cold"
-
     state_size: ClassVar[StateSize] = StateSize(server=1, device=3)
+    _recovered = ESTIMATE, _FIRST, _SECOND
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         v = self._average(local.gradient, state, _FIRST, local.elapsed)
         u = self._average(v, state, _SECOND, local.elapsed)
         return u, {**state, _FIRST: v, _SECOND: u}
-
-    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        return dict.fromkeys((ESTIMATE, _FIRST, _SECOND), server_state[ESTIMATE])
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,10 +159,6 @@ class ByzVrDm21(ByzDm21):
             v = local.gradient + decay * (state[_FIRST] - local.at_last_model)
         u = self._average(v, state, _SECOND, local.elapsed)
         return u, {**state, _FIRST: v, _SECOND: u, LAST_MODEL: local.model}
-
-    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        estimate = server_state[ESTIMATE]
-        return dict.fromkeys((ESTIMATE, _FIRST, _SECOND), estimate) | {LAST_MODEL: model}
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +193,7 @@ class Ef14(Estimator, Validated):
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        require_contractive(bounds)
+        bounds.require_contractive()
         return self
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:

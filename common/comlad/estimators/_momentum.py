@@ -4,23 +4,23 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from comlad.config import Decay, Validated
-from comlad.estimators._base import (
-    Start,
-    compressor_conflict,
-    require_compensated,
-    require_unbiased,
-)
 from comlad.estimators._protocol import (
     CompressionBounds,
     Estimator,
     LocalGradient,
     ServerContext,
+    Start,
     StateSize,
     StateVectors,
     Vector,
+    compressor_conflict,
 )
 
 _MOMENTUM = "momentum"  # m_i
+_NEEDS_ERROR_FEEDBACK = (
+    'so it needs error feedback; set [estimator] kind = "ef21", or accept the bias with '
+    "[estimator] biased = true"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Plain(Estimator):
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
-            require_compensated(bounds)
+            bounds.require_unbiased(_NEEDS_ERROR_FEEDBACK)
         return self
 
 
@@ -69,7 +69,7 @@ class WorkerMomentum(Estimator, Validated):
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
-            require_compensated(bounds)
+            bounds.require_unbiased(_NEEDS_ERROR_FEEDBACK)
         return self
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
@@ -100,7 +100,7 @@ class RoSdhb(Estimator, Validated):
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         advice = 'use random-sparsification with index = "common"'
-        require_unbiased(bounds, f"and rosdhb has no error feedback; {advice}")
+        bounds.require_unbiased(f"and rosdhb has no error feedback; {advice}")
         if not bounds.same_coordinates:
             message = f"rosdhb requires all devices to send the same coordinates; {advice}"
             raise compressor_conflict(message)

@@ -1,11 +1,13 @@
-"""The interface of gradient estimators, and their inputs."""
+"""The base classes of gradient estimators, and their inputs."""
 
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 from numpy.typing import NDArray
+
+from comlad.errors import ConfigError
 
 # Has the type of the problem's gradients, float64 or float32.
 Vector = NDArray[Any]
@@ -14,6 +16,9 @@ Vector = NDArray[Any]
 StateVectors = Mapping[str, Vector]
 # The name, in a device's state, of the model at which its last accepted reply was computed.
 LAST_MODEL = "model"
+ESTIMATE = "estimate"  # g_i
+# "cold" starts the state at zero, and "warm" at a first vector that is sent uncompressed.
+Start = Literal["cold", "warm"]
 
 
 class StateSize(NamedTuple):
@@ -45,6 +50,38 @@ class CompressionBounds:
     alpha: float | None = 1.0
     batch_fraction: float | None = 1.0
     same_coordinates: bool = True
+
+    def require_unbiased(self, advice: str) -> None:
+        """Raise ConfigError if the compressor is known to be biased."""
+        if self.biased:
+            raise compressor_conflict(f"{self.compressor} is biased, {advice}")
+
+    def require_contractive(self) -> None:
+        """Raise ConfigError if the compressor's error can exceed the vector itself."""
+        if self.known and self.alpha is None:
+            delta = "" if self.delta is None else f" (δ = {self.delta:.4g})"
+            raise compressor_conflict(
+                f"error feedback requires a contractive compressor, but the error of "
+                f"{self.compressor} can exceed the vector itself{delta}; use top-k, "
+                "random-sparsification with scaled = false, or qsgd with more levels"
+            )
+
+    def require_delta(self, method: str) -> float:
+        """δ, or 0 if the compressor declares no bounds; raises ConfigError if it has no δ."""
+        advice = "use an unbiased compressor, such as random-sparsification"
+        self.require_unbiased(f"and {method} would accumulate the bias; {advice}")
+        if self.known and self.delta is None:
+            problem = f"{method} requires a variance bound δ, which {self.compressor} lacks"
+            raise compressor_conflict(f"{problem}; {advice}")
+        return self.delta or 0.0
+
+    def require_fraction(self) -> float:
+        """b/m, which determines the default `probability`; raises ConfigError if it is unknown."""
+        if self.batch_fraction is None:
+            reason = "depends on the devices' sample counts, which the server does not know"
+            message = f"set [estimator] probability: its default {reason}"
+            raise ConfigError(message, key="estimator.probability", code="missing")
+        return self.batch_fraction
 
 
 @dataclass(slots=True, eq=False)  # not frozen, for speed: one is made per device and round
@@ -159,6 +196,53 @@ class Estimator:
         Raises KeyError if a vector is missing from the server's state.
         """
         return {}
+
+
+class ReplicatedEstimator(Estimator):
+    """Device and server both keep an estimate g_i, and both add each decoded message to it."""
+
+    __slots__ = ()
+
+    state_size: ClassVar[StateSize] = StateSize(server=1, device=1)
+    replicated: ClassVar[tuple[str, ...]] = (ESTIMATE,)
+    # The vectors of a device's state that restart from the server's g_i if they are lost.
+    _recovered: ClassVar[tuple[str, ...]] = (ESTIMATE,)
+
+    def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
+        return {**state, ESTIMATE: state.get(ESTIMATE, 0.0) + decoded}
+
+    def reconstruct(
+        self, decoded: Vector, state: StateVectors, context: ServerContext
+    ) -> tuple[Vector, StateVectors]:
+        estimate = state.get(ESTIMATE, 0.0) + decoded
+        return estimate, {ESTIMATE: estimate}
+
+    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
+        state = dict.fromkeys(self._recovered, server_state[ESTIMATE])
+        return state | {LAST_MODEL: model} if self.uses_last_model else state
+
+
+def learns_from_messages(estimator: Estimator) -> bool:
+    """Return True if a device's state depends on its compressed messages."""
+    return type(estimator).commit is not Estimator.commit
+
+
+def aggregates_messages(estimator: Estimator) -> bool:
+    """Return True if the aggregator receives the decoded messages unchanged."""
+    return type(estimator).reconstruct is Estimator.reconstruct
+
+
+def sends_gradients(estimator: Estimator) -> bool:
+    """Return True if devices send compressed gradients and keep no state."""
+    methods = ("sends_uncompressed", "update", "residual", "commit")
+    return not estimator.state_size.device and all(
+        getattr(type(estimator), name) is getattr(Estimator, name) for name in methods
+    )
+
+
+def compressor_conflict(message: str) -> ConfigError:
+    """The error for a compressor that an estimator cannot use."""
+    return ConfigError(message, key="compressor.kind", code="conflict")
 
 
 def fingerprint(state: StateVectors, names: Sequence[str]) -> int | None:

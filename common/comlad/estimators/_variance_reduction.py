@@ -6,12 +6,13 @@ from typing import ClassVar, Self
 import numpy as np
 
 from comlad.config import Fraction, Validated
-from comlad.estimators._base import ESTIMATE, ReplicatedEstimator, require_delta, require_fraction
 from comlad.estimators._protocol import (
+    ESTIMATE,
     LAST_MODEL,
     CompressionBounds,
     Estimator,
     LocalGradient,
+    ReplicatedEstimator,
     ServerContext,
     StateSize,
     StateVectors,
@@ -44,7 +45,7 @@ class Diana(Estimator, Validated):
     replicated: ClassVar[tuple[str, ...]] = (_SHIFT,)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        delta = require_delta(bounds, "diana")
+        delta = bounds.require_delta("diana")
         return self if self.rate is not None else replace(self, rate=1 / (1 + delta))
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
@@ -94,10 +95,10 @@ class ByzVrMarina(Estimator, Validated):
         return self.probability
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        delta = require_delta(bounds, "byz-vr-marina")
+        delta = bounds.require_delta("byz-vr-marina")
         if self.probability is not None:
             return self
-        return replace(self, probability=min(1 / (1 + delta), require_fraction(bounds)))
+        return replace(self, probability=min(1 / (1 + delta), bounds.require_fraction()))
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
         return full_round
@@ -144,6 +145,7 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
     uses_last_model: ClassVar[bool] = True
+    _recovered = ESTIMATE, _GRADIENT, _TARGET
 
     @property
     def full_round_probability(self) -> float:
@@ -151,11 +153,11 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
         return self.probability
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        delta = require_delta(bounds, "byz-dasha-page")
+        delta = bounds.require_delta("byz-dasha-page")
         eta = 1 / (2 * delta + 1) if self.eta is None else self.eta
         probability = self.probability
         if probability is None:
-            fraction = require_fraction(bounds)
+            fraction = bounds.require_fraction()
             probability = fraction / (1 + fraction)
         return replace(self, probability=probability, eta=eta)
 
@@ -170,7 +172,3 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
         last = state.get(_TARGET, 0.0)
         residual = target - last - self.eta * (state.get(ESTIMATE, 0.0) - last)
         return residual, {**state, _TARGET: target}
-
-    def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        estimate = server_state[ESTIMATE]
-        return dict.fromkeys((ESTIMATE, _GRADIENT, _TARGET), estimate) | {LAST_MODEL: model}
