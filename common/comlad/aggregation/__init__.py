@@ -1,20 +1,25 @@
 """Robust aggregators, and the pre-aggregators that transform the vectors before them."""
 
-from comlad.aggregation._aggregate import aggregate, aggregate_buffers
+from comlad.aggregation._aggregate import aggregate, aggregate_buffers, to_array, to_type_of
 from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._blocks import Rows
-from comlad.aggregation._bucketing import Bucketing
-from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
+from comlad.aggregation._coordinate_wise import (
+    Mean,
+    MeanAroundMedian,
+    MeanOfSenders,
+    Median,
+    Phocas,
+    TrimmedMean,
+)
 from comlad.aggregation._distances import NormOverflowError, squared_distances_to
-from comlad.aggregation._filters import CAF, FABA
-from comlad.aggregation._fltrust import FLTrust
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
-from comlad.aggregation._mda import MDA
-from comlad.aggregation._mean import Mean, MeanOfSenders
-from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
 from comlad.aggregation._metrics import Metrics, common_metrics, trimmed_averages
-from comlad.aggregation._nearest import MoNNA, NormThresholding
-from comlad.aggregation._nnm import NearestNeighborMixing
+from comlad.aggregation._preaggregators import (
+    AdaptiveRobustClipping,
+    Bucketing,
+    Clipping,
+    NearestNeighborMixing,
+)
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnReducer,
@@ -24,10 +29,15 @@ from comlad.aggregation._protocol import (
     SparseAggregator,
     UsesTrustedDevice,
 )
-from comlad.aggregation._reweighting import CenteredClipping, GeometricMedian, MaximumCorrentropy
-from comlad.aggregation._smea import SMEA
-from comlad.aggregation._tensors import to_array, to_type_of
-from comlad.aggregation._trimmed_mean import Median, TrimmedMean
+from comlad.aggregation._reference import FLTrust, MoNNA, NormThresholding
+from comlad.aggregation._reweighting import (
+    CAF,
+    FABA,
+    CenteredClipping,
+    GeometricMedian,
+    MaximumCorrentropy,
+)
+from comlad.aggregation._subsets import MDA, SMEA
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT,
     Weighting,

@@ -8,18 +8,26 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import BLOCK, Matrix, Rows, by_columns, sum_over_blocks
-from comlad.aggregation._bucketing import Bucketing
-from comlad.aggregation._clipping import AdaptiveRobustClipping, Clipping
+from comlad.aggregation._blocks import BLOCK, Floats, Matrix, Rows, by_columns, sum_over_blocks
 from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
+from comlad.aggregation._coordinate_wise import (
+    Mean,
+    MeanAroundMedian,
+    MeanOfSenders,
+    Median,
+    Phocas,
+    TrimmedMean,
+)
 from comlad.aggregation._copies import of_rows
-from comlad.aggregation._gram import is_tall
+from comlad.aggregation._distances import is_tall
 from comlad.aggregation._krum import Bulyan, MultiKrum
-from comlad.aggregation._mda import MDA
-from comlad.aggregation._mean import Mean, MeanOfSenders
-from comlad.aggregation._mean_around import MeanAroundMedian, Phocas
-from comlad.aggregation._nearest import MERGED_VECTORS
-from comlad.aggregation._nnm import Mixing, NearestNeighborMixing
+from comlad.aggregation._preaggregators import (
+    AdaptiveRobustClipping,
+    Bucketing,
+    Clipping,
+    Mixing,
+    NearestNeighborMixing,
+)
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnReducer,
@@ -29,8 +37,8 @@ from comlad.aggregation._protocol import (
     UsesTrustedDevice,
     require_enough,
 )
-from comlad.aggregation._smea import SMEA
-from comlad.aggregation._trimmed_mean import Median, TrimmedMean
+from comlad.aggregation._reference import MERGED_VECTORS
+from comlad.aggregation._subsets import MDA, SMEA
 from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
 
@@ -178,7 +186,7 @@ class Aggregation:
         kappa = replace(self, before=self.before[1:]).kappa(*first.output_counts(n, f))
         return first.kappa_before(kappa, n, f) if hasattr(first, "kappa_before") else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         """Aggregate the vectors. Each non-finite vector is dropped and lowers f.
 
         Raises:

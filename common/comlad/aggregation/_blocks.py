@@ -117,9 +117,7 @@ def by_columns(
     return out
 
 
-def sum_over_blocks(
-    function: Callable[[slice], NDArray[np.float64]], vectors: Matrix, width: int
-) -> NDArray[np.float64]:
+def sum_over_blocks(function: Callable[[slice], Floats], vectors: Matrix, width: int) -> Floats:
     """Sum the results of a function over blocks of `width` columns, from left to right."""
     if vectors.shape[1] <= width:
         return function(slice(width))
@@ -128,10 +126,10 @@ def sum_over_blocks(
 
 
 def weighted_sum(
-    weights: NDArray[np.float64],
+    weights: Floats,
     vectors: NDArray[np.floating],
     rows: NDArray[np.intp] | None = None,
-) -> NDArray[np.float64]:
+) -> Floats:
     """Σ w_i x_i in float64, shape (Q,). If `rows` is given, the other rows have weight 0."""
     if rows is not None:
         weights = np.bincount(rows, weights, len(vectors)).astype(np.float64, copy=False)

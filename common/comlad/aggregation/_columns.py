@@ -14,7 +14,7 @@ from comlad.aggregation._copies import Weights, first_copies
 from comlad.aggregation._protocol import ColumnReducer
 
 # Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
-Columns = NDArray[np.float64] | list[NDArray[np.floating]]
+Columns = Floats | list[NDArray[np.floating]]
 # The minimum or the maximum of two rows.
 _Step = tuple[np.ufunc, int, int]
 
@@ -34,7 +34,7 @@ class SortedColumns:
         copies: The multiplicity of each of at most `MAX_DISTINCT` rows (default: 1).
     """
 
-    reduce: Callable[[Columns], NDArray[np.float64]]
+    reduce: Callable[[Columns], Floats]
     trim: int = 0
     copies: tuple[int, ...] | None = None
 
@@ -67,7 +67,7 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
     return reduce
 
 
-def column_means(columns: Columns) -> NDArray[np.float64]:
+def column_means(columns: Columns) -> Floats:
     if len(columns) <= 2:  # a median, which must stay finite even if the sum overflows
         low, *high = (row.astype(np.float64) for row in columns)
         return 0.5 * low + 0.5 * high[0] if high else low
@@ -81,7 +81,7 @@ def column_means(columns: Columns) -> NDArray[np.float64]:
     return total
 
 
-def _means_of_nearest(columns: Columns, trim: int, count: int) -> NDArray[np.float64]:
+def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
     centers = column_means(columns[trim : len(columns) - trim])
     columns = np.asarray(columns, np.float64)
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
@@ -96,15 +96,13 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> NDArray[np.flo
         return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
     # At least half of the values are included: one of each pair, and all unpaired values.
     nearer = np.where(less, lesser, greater)
-    total: NDArray[np.float64] = np.einsum("ij->j", columns[spare:count])
+    total: Floats = np.einsum("ij->j", columns[spare:count])
     total += np.einsum("ij->j", nearer)
     total /= count
     return total
 
 
-def _trimmed_means(
-    columns: NDArray[np.floating], weights: Weights, trim: int
-) -> NDArray[np.float64]:
+def _trimmed_means(columns: NDArray[np.floating], weights: Weights, trim: int) -> Floats:
     """Average sorted columns without the weight `trim` at each end; overwrites `weights`."""
     count = int(weights[:, :1].sum()) - 2 * trim
     weights[0] -= trim
@@ -135,7 +133,7 @@ def _sort_weighted(
     return block.take(keys * width + np.arange(width)), weights.take(keys)
 
 
-def _sort(block: NDArray[np.floating], trim: int) -> NDArray[np.float64]:
+def _sort(block: NDArray[np.floating], trim: int) -> Floats:
     # Transpose, because sorting along the contiguous axis is several times faster. For 100 vectors,
     # np.partition takes 8 times as long, and a sorting network 4 times as long.
     columns = block.T.copy()

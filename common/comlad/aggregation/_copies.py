@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import weighted_sum
+from comlad.aggregation._blocks import Floats, weighted_sum
 
 # w_i ≥ 1, with a sum below 2^63.
 Weights = NDArray[np.int64]
@@ -32,7 +32,7 @@ def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weigh
 
 def mean_of_first(
     vectors: NDArray[np.floating], order: NDArray[np.intp], weights: Weights | None, count: int
-) -> NDArray[np.float64]:
+) -> Floats:
     """The mean of the first `count` copies in the given order of the vectors, shape (Q,)."""
     if weights is not None:
         return weighted_sum(first_copies(order, weights, count) / count, vectors)
@@ -47,7 +47,7 @@ def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) ->
     return np.asarray(np.where(taken > 0, values, -np.inf).max(axis=-1))
 
 
-def median_of(values: NDArray[np.float64], weights: Weights | None) -> float:
+def median_of(values: Floats, weights: Weights | None) -> float:
     """The weighted median of n numbers."""
     if weights is None:
         return float(np.median(values))
@@ -69,5 +69,5 @@ def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
     return None if weights is None else weights[rows]
 
 
-def as_factors(weights: Weights | None, n: int) -> NDArray[np.float64]:
+def as_factors(weights: Weights | None, n: int) -> Floats:
     return np.ones(n) if weights is None else weights.astype(np.float64)

@@ -6,6 +6,7 @@ For many short vectors (`is_tall`), the n×n matrices are factored or computed i
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from operator import gt
 
 import numpy as np
@@ -14,7 +15,6 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Floats, Matrix, Rows, by_columns, sum_over_blocks
 from comlad.aggregation._columns import trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, of_rows, order_statistic, total_weight
-from comlad.aggregation._gram import MANY, FactoredGram, is_tall
 from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache: in values, and in columns.
@@ -25,9 +25,52 @@ _PANEL, _FEW = 512, 32
 _CLOSE = 1e-4
 # Sums and small multiples of squared norms up to this value do not overflow.
 _LARGEST_SQUARE = 1e300
+# Up to this many vectors, n×n matrices are small, and are always computed whole.
+MANY = 1000
+# The number of rows in a block. Matrix products with fewer rows are slower.
+_HEIGHT = 192
+# Up to this ratio n/Q, the mirrored blocks (n²/4 values) take at most 2.5 times the factor's size.
+_MIRRORED = 10
 
 
-def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
+@dataclass(frozen=True, slots=True, eq=False)
+class FactoredGram:
+    """Y Yᵀ for a factor Y of shape (n, Q), whose rows have the squared norms `squares`."""
+
+    factor: Floats
+    squares: Floats
+
+    __array_ufunc__ = None  # makes `array @ self` call __rmatmul__
+
+    def diagonal(self) -> Floats:
+        return self.squares
+
+    def __array__(self, dtype: None = None, copy: bool | None = None) -> Floats:
+        return self.factor @ self.factor.T
+
+    def __matmul__(self, vector: Floats) -> Floats:
+        return self.factor @ (vector @ self.factor)
+
+    __rmatmul__ = __matmul__
+
+    def blocks(self) -> Iterator[tuple[slice, Floats]]:
+        """Yield consecutive rows and their entries, shape (m, n); overflows are not finite."""
+        factor, (n, dimension) = self.factor, self.factor.shape
+        # Keeping the entries right of the diagonal for later rows saves half of the products.
+        is_mirrored = n <= _MIRRORED * dimension
+        left: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
+        for start in range(0, n, _HEIGHT):
+            rows = slice(start, start + _HEIGHT)
+            with np.errstate(over="ignore", invalid="ignore"):
+                block = factor[rows] @ factor[start if is_mirrored else 0 :].T
+            if is_mirrored:
+                block = np.hstack([*left.pop(start), block])
+                for later, parts in left.items():
+                    parts.append(block[:, later : later + _HEIGHT].T.copy())
+            yield rows, block
+
+
+def inner_products(vectors: Matrix, weights: Weights | None = None) -> Floats:
     """The Gram matrix ⟨x_i − c, x_j − c⟩, shape (n, n); entries that overflow are not finite.
 
     c is 0, unless the vectors are much closer to each other than to 0. Then c is the central row,
@@ -43,7 +86,7 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
         if square > _CLOSE * gram[row, row]:
             return gram
 
-        def products(columns: slice) -> NDArray[np.float64]:
+        def products(columns: slice) -> Floats:
             block = vectors[:, columns]
             differences = np.subtract(block, block[row], dtype=np.float64)
             return np.asarray(differences @ differences.T)
@@ -51,7 +94,7 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> NDArray[n
         return sum_over_blocks(products, vectors, _gram_width(vectors))
 
 
-def central_row(gram: NDArray[np.float64], weights: Weights | None = None) -> tuple[int, float]:
+def central_row(gram: Floats, weights: Weights | None = None) -> tuple[int, float]:
     """The row with the smallest ball that contains most rows, and that ball's squared radius."""
     half = total_weight(weights, len(gram)) // 2
     squares = gram.diagonal() - 2 * gram + gram.diagonal()[:, None]
@@ -84,7 +127,7 @@ class NormOverflowError(ConfigError):
     code: ErrorCode = "not-finite"
 
 
-def squared_distances(vectors: Matrix, weights: Weights | None = None) -> NDArray[np.float64]:
+def squared_distances(vectors: Matrix, weights: Weights | None = None) -> Floats:
     """‖x_i − x_j‖², shape (n, n): symmetric, zero on the diagonal, and infinite on overflow.
 
     The rounding error is about 1e-16 times the squared norms.
@@ -134,23 +177,21 @@ def squared_distances_to(vectors: Matrix, point: Floats) -> Floats:
         return sum_over_blocks(squares, vectors, width)
 
 
-def squared_distances_to_mean(
-    gram: Floats | FactoredGram, weights: NDArray[np.float64]
-) -> NDArray[np.float64]:
+def squared_distances_to_mean(gram: Floats | FactoredGram, weights: Floats) -> Floats:
     """‖x_i − Σ w_j x_j‖² for all i, from the Gram matrix; the weights must sum to 1."""
     to_mean = gram @ weights
-    squares: NDArray[np.float64] = gram.diagonal() - 2 * to_mean + weights @ to_mean
+    squares: Floats = gram.diagonal() - 2 * to_mean + weights @ to_mean
     return np.maximum(squares, 0)
 
 
-def norms(vectors: Matrix) -> NDArray[np.float64]:
+def norms(vectors: Matrix) -> Floats:
     """‖x_i‖₂ of all rows, shape (n,); accurate even if the squares overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
         if isinstance(vectors, Rows):
             starts = range(0, vectors.shape[1], width := _width(vectors))
             return np.asarray(np.hypot.reduce([norms(vectors[:, i : i + width]) for i in starts]))
         squares = np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64)
-        result: NDArray[np.float64] = np.sqrt(squares)
+        result: Floats = np.sqrt(squares)
         for row in np.flatnonzero(~((squares > 1e-280) & (squares < np.inf))):
             greatest = np.abs(vectors[row]).max(initial=0)
             if greatest > 0:
@@ -194,20 +235,20 @@ def _may_be_clustered(gram: Floats) -> bool:
     return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
 
 
-def _products(vectors: Matrix) -> NDArray[np.float64]:
+def _products(vectors: Matrix) -> Floats:
     if isinstance(vectors, Rows) and 1 < len(vectors) <= _FEW:
         return _products_by_panels(vectors)
     if vectors.dtype == np.float64 and not isinstance(vectors, Rows):
         return np.asarray(vectors @ vectors.T)
 
-    def products(columns: slice) -> NDArray[np.float64]:
+    def products(columns: slice) -> Floats:
         block = vectors[:, columns].astype(np.float64, copy=False)
         return np.asarray(block @ block.T)
 
     return sum_over_blocks(products, vectors, _gram_width(vectors))
 
 
-def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
+def _products_by_panels(rows: Rows) -> Floats:
     """Compute the Gram matrix of a few rows as a sum of many small matrix products.
 
     BLAS computes small products without copying their factors, in half the time. Threads can also
@@ -215,7 +256,7 @@ def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
     """
     n, half = len(rows), (len(rows) + 1) // 2
 
-    def of_panels(panels: NDArray[np.floating]) -> NDArray[np.float64]:
+    def of_panels(panels: NDArray[np.floating]) -> Floats:
         gram = np.empty((n, n))
         # numpy uses a slower routine for a matrix times its own transpose. Both halves have the
         # same shape, so that they round identically and rounding cannot break ties.
@@ -223,7 +264,7 @@ def _products_by_panels(rows: Rows) -> NDArray[np.float64]:
             gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
         return gram
 
-    def products(columns: slice) -> NDArray[np.float64]:
+    def products(columns: slice) -> Floats:
         block = rows.block(columns, np.float64)
         whole = block.shape[1] // _PANEL * _PANEL
         gram = of_panels(block[:, :whole].reshape(n, -1, _PANEL).swapaxes(0, 1))
@@ -240,3 +281,8 @@ def _width(vectors: Matrix) -> int:
 def _gram_width(vectors: Matrix) -> int:
     # Each block adds an n×n matrix to the sum, so blocks of many rows must be wide.
     return _width(vectors) if len(vectors) <= MANY else len(vectors)
+
+
+def is_tall(vectors: Matrix) -> bool:
+    """Return True if there are many vectors, and an n×n matrix is at least twice their size."""
+    return len(vectors) > MANY and len(vectors) >= 2 * vectors.shape[1]

@@ -7,7 +7,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import by_columns
+from comlad.aggregation._blocks import Floats, by_columns
 from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
@@ -43,9 +43,7 @@ class _KrumScores:
         return 6 * (n - f) / honest if honest > 0 else math.inf
 
     def _ranking(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.intp]:
-        """The rows by ascending score, with ties in random order."""
         n, weights = checked_count(self, vectors, context), context.weights
-        order = context.rng.permutation(len(vectors))
         count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):
@@ -54,7 +52,7 @@ class _KrumScores:
             else:  # the nearest copy is the vector itself
                 nearest = first_copies(np.argsort(distances, kind="stable"), weights, count + 1)
                 scores[rows] = (nearest / n * np.where(nearest > 0, distances, 0)).sum(axis=1)
-        return order[np.argsort(scores[order], kind="stable")]
+        return context.ascending(scores)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +68,7 @@ class Krum(_KrumScores):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         best: NDArray[np.floating] = vectors[self._ranking(vectors, context)[0]]
         return best.astype(np.float64)
 
@@ -98,7 +96,7 @@ class MultiKrum(_KrumScores, Validated):
         """
         return math.inf if self.removed_count(n, f) < f else _KrumScores.kappa(self, n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         count = (n := context.count(vectors)) - self.removed_count(n, context.f)
         return mean_of_first(vectors, self._ranking(vectors, context), context.weights, count)
 
@@ -140,7 +138,7 @@ class Bulyan:
         within = math.sqrt((n - f) / (n - 3 * f)) * (math.sqrt(1 + median) + math.sqrt(median))
         return (within + math.sqrt(2 * f / (n - 3 * f))) ** 2
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         n = checked_count(self, vectors, context)
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
@@ -154,7 +152,7 @@ class Bulyan:
         return by_columns(lambda block: mean(block[selected]), vectors, rows=len(selected))
 
 
-def _scores(distances: NDArray[np.float64], count: int, start: int = 0) -> NDArray[np.float64]:
+def _scores(distances: Floats, count: int, start: int = 0) -> Floats:
     """Sum the squared distances to the `count` < n nearest neighbors, for the rows from `start`."""
     others = distances.copy()
     np.fill_diagonal(others[:, start:], np.inf)

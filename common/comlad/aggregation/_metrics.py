@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.aggregation._coordinate_wise import TrimmedMean
 from comlad.aggregation._protocol import Context
-from comlad.aggregation._trimmed_mean import TrimmedMean
 
 Metrics = Mapping[str, int | float | list[int] | list[float]]
 

@@ -31,7 +31,7 @@ class Context:
     f: int
     generator: Generator | Callable[[], Generator]
     devices: tuple[int, ...] | None = None
-    previous: NDArray[np.float64] | None = None
+    previous: Floats | None = None
     weights: NDArray[np.int64] | None = None
 
     @property
@@ -42,6 +42,11 @@ class Context:
     def count(self, vectors: Sized) -> int:
         """The number of vectors n; with weights, the total weight W."""
         return total_weight(self.weights, len(vectors))
+
+    def ascending(self, scores: Floats) -> NDArray[np.intp]:
+        """The rows by ascending score, with ties in random order."""
+        order = self.rng.permutation(len(scores))
+        return order[np.argsort(scores[order], kind="stable")]
 
     def without_equal_weights(self) -> "Context":
         """If all weights equal w, return the unweighted context with f = ⌊F/w⌋."""
@@ -73,7 +78,7 @@ class Aggregator(Protocol):
         It is called in every round, so it must be fast and must not raise.
         """
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         """Aggregate finite float32 or float64 vectors, shape (n, Q), into float64 of shape (Q,).
 
         The rows are sorted by device ID and must not be modified. `Aggregation` calls this only if

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from comlad.aggregation._aggregation import Aggregation
+from comlad.aggregation._coordinate_wise import Mean
 from comlad.aggregation._copies import Weights
-from comlad.aggregation._mean import Mean
 from comlad.config import require
 from comlad.errors import ConfigError
 

@@ -5,25 +5,39 @@ Byzantine devices), `tolerate` (the number that the aggregator expects), `aggreg
 (from [evaluation]). The run of an attack with a `trigger` reports `attack_success_rate`.
 """
 
-from comlad.attacks._adaptive import ClassSwap, ModelNegation, SelectiveOmission
+from comlad.attacks._adaptive import (
+    ClassSwap,
+    Lone,
+    ModelNegation,
+    QuantizerRange,
+    SelectiveOmission,
+)
 from comlad.attacks._attack import AttackState, attack
 from comlad.attacks._backdoor import (
     Backdoor,
     BoundedBackdoor,
     DistributedBackdoor,
     ModelReplacement,
+    ToleranceBackdoor,
 )
-from comlad.attacks._compressed import Lone, QuantizerRange
-from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
+from comlad.attacks._faults import (
+    BitFlip,
+    Constant,
+    Crash,
+    Gaussian,
+    NonFinite,
+    Replay,
+    Straggler,
+    Zero,
+)
+from comlad.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
 from comlad.attacks._honest_vectors import HonestVectors
-from comlad.attacks._mimic import Mimic, Oldest
-from comlad.attacks._noise import Constant, Gaussian, NonFinite, Zero
 from comlad.attacks._optimal import (
     OptimalALittleIsEnough,
     OptimalBackdoor,
     OptimalInnerProductManipulation,
+    Shift,
 )
-from comlad.attacks._perturbed_mean import ALittleIsEnough, MinMax, MinSum
 from comlad.attacks._protocol import (
     Attack,
     ChecksDevices,
@@ -40,8 +54,6 @@ from comlad.attacks._reversed import (
     SignFlip,
 )
 from comlad.attacks._schedule import Schedule
-from comlad.attacks._shift import Shift
-from comlad.attacks._tolerance import ToleranceBackdoor
 from comlad.attacks._wrong_data import LabelFlip, PartialCorruption, WrongTask
 from comlad.config import Registry
 

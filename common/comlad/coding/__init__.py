@@ -1,8 +1,7 @@
 """Gradient codes, which assign data subsets to devices and combine their gradients."""
 
 from comlad.coding._cyclic import Cyclic, possible_subsets
-from comlad.coding._draco_cyclic import DracoCyclic
-from comlad.coding._draco_repetition import DracoRepetition
+from comlad.coding._draco import DracoCyclic, DracoRepetition
 from comlad.coding._protocol import (
     Coding,
     DecodableCoding,

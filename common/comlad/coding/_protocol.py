@@ -8,8 +8,6 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import require
-
 Indices = NDArray[np.intp]
 
 
@@ -86,29 +84,6 @@ class DecodingResult:
     mean: NDArray[np.float64] | None
     suspects: tuple[int, ...]
     state: Mapping[str, NDArray[np.generic]]
-
-
-@dataclass(frozen=True, slots=True)
-class Draco:
-    """The parameters and the random assignment that both DRACO codes share.
-
-    Args:
-        load: r, the number of gradients that a device computes per round; the paper's 2s + 1.
-        on_failure: The fallback for a round that cannot be decoded. "skip" skips it. "aggregate"
-            gives the aggregator the coded vectors, which are unbiased estimates of the mean.
-    """
-
-    load: int
-    on_failure: Literal["skip", "aggregate"] = field(default="skip", kw_only=True)
-
-    def __post_init__(self) -> None:
-        require(self.load >= 3, "load", self.load, "must be at least 3 to correct any error")
-
-    def max_byzantine(self, devices: int) -> int:
-        return (self.load - 1) // 2
-
-    def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
-        return rng.permutation(devices), rng.permutation(devices)
 
 
 def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:

@@ -2,9 +2,7 @@
 
 from comlad.compression._chain import Chain, chain_compressors, chain_stages, keep_for_bits
 from comlad.compression._chunk_quantization import ChunkQuantization
-from comlad.compression._float_types import ValueType
-from comlad.compression._identity import Identity
-from comlad.compression._natural import Natural
+from comlad.compression._float_types import Identity, Natural, ValueType
 from comlad.compression._payload import Buffer, Payload, all_values, write_all
 from comlad.compression._protocol import (
     Compressor,
@@ -20,9 +18,8 @@ from comlad.compression._protocol import (
     read_all,
 )
 from comlad.compression._quantizers import Qsgd, ScaledSign, StochasticQuantization, TernGrad
-from comlad.compression._random_sparsification import RandomSparsification
+from comlad.compression._random_sparsification import RandomSparsification, RoundRobin
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
-from comlad.compression._round_robin import RoundRobin
 from comlad.compression._top_k import TopK
 from comlad.config import Registry
 

@@ -9,8 +9,7 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._float_types import TWO_BYTE_TYPES
-from comlad.compression._identity import Identity
+from comlad.compression._float_types import TWO_BYTE_TYPES, Identity
 from comlad.compression._payload import Buffer, Indices, Message, Payload, SparseBatch
 from comlad.compression._protocol import (
     Compressor,

@@ -1,11 +1,12 @@
-"""The float types in which values are sent, and stochastic rounding to float16 and bfloat16.
+"""Compression by rounding to a smaller float type, or to powers of two.
 
-Stochastic rounding picks one of a value's two neighbors in the smaller type. It picks the upper
+Stochastic rounding picks one of a value's two neighbors in float16 or bfloat16. It picks the upper
 one with a probability equal to the value's relative position between them, so the result is
 unbiased. Representable values stay unchanged, except that −0 becomes 0. Each value consumes one
 random number. The computation is exact, except that probabilities are multiples of 2^-53.
 """
 
+from dataclasses import dataclass, replace
 from math import frexp, isfinite, ldexp
 from typing import Any, Literal
 
@@ -13,15 +14,124 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._packing import largest_magnitude
-from comlad.compression._payload import Buffer, Payload, malformed, not_finite
-from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
+from comlad.compression._payload import (
+    Buffer,
+    Indices,
+    Payload,
+    malformed,
+    not_finite,
+    require_dense,
+)
+from comlad.compression._protocol import Draws, Preserved, Quantizer
 
+# The number of sign and exponent bits, the smallest exponent, and the largest exponent.
+_FORMATS: dict[str, tuple[int, int, int]] = {
+    "float32": (9, -126, 127),
+    "float64": (12, -1022, 1023),
+}
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]
 TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 
 # Up to this size, copying the bytes is faster than creating a view.
 _SHORT_BYTES = 2**12
+
+
+@dataclass(frozen=True, slots=True)
+class Identity(Quantizer):
+    """No compression, C(g) = g, or rounding to a smaller float type.
+
+    "float16" and "bfloat16" take two bytes per coordinate and use stochastic rounding, which is
+    unbiased with δ = 2^-22 and 2^-16, respectively. "float16" adds a shared exponent for the whole
+    vector and covers 38 powers of two below the largest coordinate. "bfloat16" has the exponent
+    range of float32; its δ holds if no non-zero coordinate is below 2^-126.
+
+    Args:
+        dtype: The float type in which values are sent (default: the type of the gradients, which
+            is float32 for neural networks and float64 otherwise).
+    """
+
+    dtype: ValueType | None = None
+
+    def with_type(self, dtype: "np.dtype[Any]") -> "Identity":
+        """This compressor, with `dtype` as the default for its float type."""
+        if self.dtype is not None:
+            return self
+        return replace(self, dtype="float32" if dtype == np.float32 else "float64")
+
+    @property
+    def preserves(self) -> Preserved:
+        return FLOAT_TYPES[self.dtype or "float64"].preserves
+
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        return FLOAT_TYPES[self.dtype or "float64"].write(vector, draws)
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        floats = FLOAT_TYPES[self.dtype or "float64"]
+        require_dense(values, indices, floats.size(dimension))
+        return Payload(floats.read(values), values)
+
+    def _bits(self, dimension: int) -> int:
+        return 8 * FLOAT_TYPES[self.dtype or "float64"].size(dimension)
+
+    def delta(self, dimension: int) -> float:
+        return FLOAT_TYPES[self.dtype or "float64"].delta
+
+    def alpha(self, dimension: int) -> float:
+        return 1 - self.delta(dimension)
+
+
+@dataclass(frozen=True, slots=True)
+class Natural(Quantizer):
+    """Natural compression to signed powers of two (Horváth et al., MSML 2022, arXiv 1905.10988).
+
+    A coordinate with 2^e ≤ |g_q| < 2^(e+1) becomes sgn(g_q) 2^e with probability
+    2 − |g_q|/2^e, and sgn(g_q) 2^(e+1) otherwise. Unbiased with δ = 1/8, which is attained at
+    |g_q| = 4/3 · 2^e.
+
+    Magnitudes below the smallest power of two become 0 or that power. This is still unbiased, but
+    δ holds only for vectors without such non-zero coordinates. Magnitudes above the largest power
+    become infinite, and the server rejects the vector.
+
+    Args:
+        dtype: The float type that sets the range of the powers. "float32" covers 2^−126 to 2^127
+            with 9 bits per coordinate; "float64" covers 2^−1022 to 2^1023 with 12 bits.
+    """
+
+    dtype: Literal["float32", "float64"] = "float32"
+
+    def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
+        _, smallest, largest = _FORMATS[self.dtype]
+        magnitudes = np.abs(vector.astype(np.float64, copy=False))
+        too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
+        magnitudes[too_large] = 0
+        uniforms = draws.rng.random(len(vector))
+        mantissas, exponents = np.frexp(magnitudes)  # mantissas in [1/2, 1)
+        up = uniforms < 2 * mantissas - 1
+        powers = np.ldexp(1.0, exponents - 1 + up)
+        small = magnitudes < 2.0**smallest
+        powers[small] = (uniforms[small] < np.ldexp(magnitudes[small], -smallest)) * 2.0**smallest
+        powers[too_large] = np.inf
+        values = (np.copysign(powers, vector) + 0.0).astype(self.dtype)  # −0 becomes 0
+        codes = values.view(f"u{values.itemsize}") >> 8 * values.itemsize - self._width
+        return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        require_dense(values, indices, self.max_bytes(dimension))
+        codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.dtype).itemsize
+        largest_magnitude(codes, self._width)  # rejects −0
+        floats = codes.astype(f"u{size}") << 8 * size - self._width
+        return Payload(floats.view(self.dtype), values)
+
+    def _bits(self, dimension: int) -> int:
+        return dimension * self._width
+
+    def delta(self, dimension: int) -> float:
+        return 1 / 8
+
+    @property
+    def _width(self) -> int:
+        return _FORMATS[self.dtype][0]
 
 
 class _Floats:

@@ -1,17 +1,28 @@
-"""Random sparsification (Rand-k)."""
+"""Sparsification with random coordinates, drawn by a device or from a key: Rand-k, round-robin."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from functools import lru_cache
+from typing import ClassVar, Literal
+
+import numpy as np
+from numpy.random import Generator
+from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._payload import Indices, Rows
-from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
-from comlad.compression._random_subsets import draw_subsets, keyed_subset
+from comlad.compression._protocol import Draws, MaskScope, alpha_from_delta
 from comlad.compression._sparsity import DataIndependentSparsifier, kept_count
 from comlad.config import PositiveInt, require
+from comlad.rng import Stream, keyed_numbers, run_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"seeded": "device", "common": "round"}
+# A mask key consists of bytes that are fixed for the run, followed by the round number.
+_RUN_BYTES, _ROUND_BYTES = 12, 4
+_BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
+# Up to this length, drawing one number per coordinate and partitioning is fastest.
+_SHORT = 2**8
+_POSITIONS = np.arange(_SHORT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +70,6 @@ class RandomSparsification(DataIndependentSparsifier):
     def mask_scope(self) -> MaskScope:
         return _MASK_SCOPES.get(self.index, "none")
 
-    @property
-    def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.dtype].preserves if self.index == "common" else "nothing"
-
     def kept_count(self, dimension: int) -> int:
         if isinstance(self.keep, int):
             return self.keep
@@ -95,3 +102,133 @@ class RandomSparsification(DataIndependentSparsifier):
         if not self.scaled:
             return self.kept_count(dimension) / dimension * (1 - FLOAT_TYPES[self.dtype].delta)
         return alpha_from_delta(self.delta(dimension))
+
+
+@dataclass(frozen=True, slots=True)
+class RoundRobin(DataIndependentSparsifier):
+    """Round-robin sparsification: every coordinate is sent at least once in ⌈Q/k⌉ rounds.
+
+    The vector is split into k cells of nearly equal length. Each round keeps one unscaled
+    coordinate per cell, starting at a random position and advancing by one. All devices use the
+    same mask, so no indices are sent. The aggregator sees only the k kept coordinates, each with a
+    value from every device, so a Byzantine device never determines a coordinate alone (as with
+    the random common mask of RoSDHB, arXiv 2508.17129).
+
+    Biased; needs error feedback. α = 1/⌈Q/k⌉ in expectation over the starting positions; the masks
+    of different rounds are not independent.
+
+    Args:
+        keep: k, the number of coordinates to keep, or a fraction of Q.
+        dtype: The float type in which values are sent; see identity.
+    """
+
+    keep: int | float
+    dtype: ValueType = "float32"
+
+    parts: ClassVar[int] = 1
+
+    @property
+    def mask_scope(self) -> MaskScope:
+        return "round"
+
+    def mask_key(self, seed: int, round: int) -> bytes:
+        """The mask key for one round of the run with this seed."""
+        fixed = run_generator(seed, Stream.ROUND_ROBIN).bytes(_RUN_BYTES)
+        return fixed + round.to_bytes(_ROUND_BYTES, "little")
+
+    def mask(self, dimension: int, key: bytes) -> Indices:
+        return _round_mask(key, dimension, self.kept_count(dimension))
+
+    def alpha(self, dimension: int) -> float:
+        return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
+
+
+@lru_cache(maxsize=1)  # all replies of a round and the model update use the same mask
+def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
+    """The kept coordinate of each cell (docs/reference/protocol.md); ascending, read-only."""
+    round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
+    numbers = keyed_numbers(key[:_RUN_BYTES] + bytes(_ROUND_BYTES), -(-count // 2))
+    halves, mask = numbers.astype("<u8", copy=False).view("<u4"), np.empty(count, np.int64)
+    for first in range(0, count, _BLOCK):
+        last = min(first + _BLOCK, count)
+        starts = (np.arange(first, last + 1, dtype=np.uint64) * dimension // count).astype("u4")
+        mask[first:last] = starts[:-1] + ((halves[first:last] >> 1) + round) % np.diff(starts)
+    mask.flags.writeable = False
+    return mask
+
+
+def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
+    """Draw `count` of `dimension` indices for each device, ascending."""
+    if dimension > _SHORT:
+        return [_draw_from_many(own.rng, dimension, count) for own in draws]
+    uniforms = np.empty((len(draws), dimension))
+    for row, own in enumerate(draws):
+        own.rng.random(out=uniforms[row])
+    # The uniforms have 53 bits, which leaves 8 for the index. Partitioning these integers is up to
+    # 15 times as fast as argpartition.
+    keys = (uniforms * 2.0**61).astype(np.int64)
+    keys |= _POSITIONS[:dimension]
+    keys.partition(count - 1)
+    indices = keys[:, :count] & _SHORT - 1
+    indices.sort()
+    return indices
+
+
+def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
+    indices = rng.choice(dimension, count, replace=False, shuffle=False)
+    return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
+
+
+# Cached because all devices of a process, and a simulated server, use the same common mask.
+@lru_cache(maxsize=2)
+def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> NDArray[np.int64]:
+    """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
+
+    Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
+    they are drawn. For a small `count`, time and memory do not depend on `dimension`.
+    """
+    length = dimension // parts
+    chosen = _keyed_indices(key, length, count // parts)
+    subset = (chosen + length * np.arange(parts)[:, None]).reshape(-1)
+    subset.flags.writeable = False
+    return subset
+
+
+def _keyed_indices(key: bytes, length: int, count: int) -> NDArray[np.int64]:
+    if count <= length // 2:
+        return _first_distinct(key, length, count)
+    chosen = np.ones(length, bool)
+    chosen[_first_distinct(key, length, length - count)] = False
+    return np.flatnonzero(chosen)
+
+
+def _first_distinct(key: bytes, length: int, count: int) -> NDArray[np.int64]:
+    """The first `count` distinct indices in the key's random sequence, ascending."""
+    if not count:
+        return np.zeros(0, np.int64)
+    # The expected number of draws that yield `count` distinct indices, plus a margin.
+    numbers = int(-length * np.log1p(-count / length) + 4 * np.sqrt(count)) + 16
+    while True:
+        # Pack each index and its position in the sequence into one integer, for a fast sort.
+        pairs = _scale(keyed_numbers(key, numbers), length) << np.uint64(32)
+        pairs |= np.arange(numbers, dtype=np.uint64)
+        pairs.sort()
+        indices = pairs >> np.uint64(32)
+        first = np.ones(numbers, bool)
+        np.not_equal(indices[1:], indices[:-1], out=first[1:])
+        pairs, indices = pairs[first], indices[first]
+        if len(indices) >= count:
+            break
+        numbers *= 2
+    if len(indices) > count:
+        positions = pairs & np.uint64(2**32 - 1)
+        indices = indices[positions <= np.partition(positions, count - 1)[count - 1]]
+    return indices.astype(np.int64)
+
+
+def _scale(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
+    """floor(m · length / 2^64) for each number m; `length` must be below 2^32."""
+    half, factor = np.uint64(32), np.uint64(length)
+    low = (numbers & np.uint64(2**32 - 1)) * factor >> half
+    scaled: NDArray[np.uint64] = ((numbers >> half) * factor + low) >> half
+    return scaled

@@ -23,7 +23,7 @@ from comlad.compression._payload import (
     check_indices,
     wrong_size,
 )
-from comlad.compression._protocol import Draws, MaskScope, Sparsifier, is_batched
+from comlad.compression._protocol import Draws, MaskScope, Preserved, Sparsifier, is_batched
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import Validated, require
 
@@ -140,6 +140,10 @@ class DataIndependentSparsifier(BaseSparsifier):
     """
 
     __slots__ = ()
+
+    @property
+    def preserves(self) -> Preserved:
+        return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
 
     def mask(self, dimension: int, key: bytes) -> Indices:
         raise NotImplementedError

@@ -6,33 +6,22 @@
 post-processing and cannot weaken the guarantee.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.estimators import LocalGradient, StateVectors
+from comlad.estimators import LocalGradient, StateVectors, Vector
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import ClippingObjective, Objective
 from comlad.rng import Purpose, device_generator, restart
 
 M = TypeVar("M", bound=DeviceMethod)
-
-
-class Mechanism(Protocol):
-    """The source of noisy gradients for the devices of a process."""
-
-    def __call__(
-        self,
-        objective: Objective,
-        model: NDArray[Any],
-        subsets: NDArray[np.intp],
-        keys: Sequence[bytes],
-        round: int,
-    ) -> NDArray[Any]:
-        """Compute v for M devices with these subsets and random keys; a new array (M, Q)."""
+# Maps the objective, the model, the subsets and the random keys of M devices, and the round to
+# their vectors v: a new array of shape (M, Q).
+Mechanism = Callable[[Objective, Vector, NDArray[np.intp], Sequence[bytes], int], NDArray[Any]]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -64,7 +53,7 @@ class SimulatedMechanism:
     def __call__(
         self,
         objective: Objective,
-        model: NDArray[Any],
+        model: Vector,
         subsets: NDArray[np.intp],
         keys: Sequence[bytes],
         round: int,
@@ -80,7 +69,7 @@ class SimulatedMechanism:
 @np.errstate(all="ignore")  # a non-finite gradient counts as 0
 def noisy_gradients(
     objective: Objective,
-    model: NDArray[Any],
+    model: Vector,
     subsets: NDArray[np.intp],
     clips: NDArray[np.float64],
     noise: NDArray[np.float64],

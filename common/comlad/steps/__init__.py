@@ -1,10 +1,9 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps."""
 
 from comlad.config import Registry
-from comlad.steps._base import ENDED_SCHEDULE, blocks
 from comlad.steps._local_optimizers import Optimizer
-from comlad.steps._protocol import DependsOnRounds, Step, StepState
-from comlad.steps._server_optimizers import Adam, Sgd
+from comlad.steps._protocol import DependsOnRounds, Step, StepState, blocks
+from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd
 
 __all__ = [
     "ENDED_SCHEDULE",

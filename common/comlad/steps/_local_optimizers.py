@@ -21,7 +21,7 @@ from comlad.config import (
     write_fields,
 )
 from comlad.errors import ConfigError
-from comlad.steps._base import blocks
+from comlad.steps._protocol import blocks
 
 Vector = NDArray[Any]  # with the objective's dtype
 

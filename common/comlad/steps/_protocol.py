@@ -1,6 +1,6 @@
 """The interface of the server's optimizer step."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Protocol, Self, runtime_checkable
 
 import numpy as np
@@ -10,6 +10,8 @@ Vector = NDArray[np.float64]
 
 # The named arrays that a step keeps between rounds, such as its momentum.
 StepState = Mapping[str, Vector]
+# The number of coordinates that a step updates at a time, so that temporaries stay in the cache.
+_BLOCK = 2**15
 
 
 class Step(Protocol):
@@ -32,3 +34,8 @@ class DependsOnRounds(Protocol):
 
     def resolved(self, rounds: int) -> Self:
         """A copy of the step with that parameter set for a run of this length."""
+
+
+def blocks(dimension: int) -> Iterator[slice]:
+    """Split `dimension` coordinates into consecutive cache-sized slices."""
+    return (slice(start, start + _BLOCK) for start in range(0, dimension, _BLOCK))

@@ -17,7 +17,7 @@ from comlad.aggregation import (
     MultiKrum,
     NearestNeighborMixing,
     Rows,
-    _gram,
+    _distances,
     aggregate,
 )
 from comlad.aggregation._distances import distance_blocks, inner_products
@@ -102,7 +102,7 @@ def test_agrees_with_the_whole_matrix(
 
     blocked = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
 
-    monkeypatch.setattr(_gram, "MANY", N)
+    monkeypatch.setattr(_distances, "MANY", N)
     whole = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
     assert np.isfinite(blocked).all()
     np.testing.assert_allclose(blocked, whole, 1e-13, 1e-6 if name == "float32" else 1e-9)
@@ -120,7 +120,7 @@ def test_breaks_ties_in_the_same_order_in_every_block(
     mixed, reseeded = nnm(vectors, contexts(0)), nnm(vectors, contexts(1))
     transformed = nnm.column_transform(vectors, contexts(0))(vectors)
 
-    monkeypatch.setattr(_gram, "MANY", N)
+    monkeypatch.setattr(_distances, "MANY", N)
     np.testing.assert_allclose(mixed, nnm(vectors, contexts(0)), atol=1e-13)
     np.testing.assert_allclose(mixed, transformed, atol=1e-13)
     assert np.abs(mixed - reseeded).max() > 1e-3
@@ -157,7 +157,7 @@ def test_caf_expands_the_factored_matrix(monkeypatch: pytest.MonkeyPatch) -> Non
     vectors = normal(3, n=30)
     whole = aggregate(vectors, "caf", 5)
 
-    monkeypatch.setattr(_gram, "MANY", 10)
+    monkeypatch.setattr(_distances, "MANY", 10)
 
     np.testing.assert_allclose(aggregate(vectors, "caf", 5), whole, atol=1e-12)
 

@@ -7,7 +7,7 @@ from expected_errors import raises
 from samples import fresh_rng
 
 from comlad.attacks import ALittleIsEnough
-from comlad.attacks._perturbed_mean import largest_z
+from comlad.attacks._hiding import largest_z
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The coordinate-wise trimmed mean and median, of dense and of sparse vectors."""
+"""Coordinate-wise aggregators: means, the trimmed mean, the median, and means around them."""
 
 import math
 from dataclasses import dataclass
@@ -6,17 +6,74 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Indices, by_columns
-from comlad.aggregation._columns import trimmed_mean_reducer
-from comlad.aggregation._copies import Weights
+from comlad.aggregation._blocks import Floats, Indices, by_columns, weighted_sum
+from comlad.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
+from comlad.aggregation._copies import Weights, as_factors, times_weights
 from comlad.aggregation._protocol import (
     ColumnReducer,
     Context,
     NeedsHonestMajority,
+    NeedsOneVector,
     checked_count,
     unmet,
 )
 from comlad.config import require
+
+
+@dataclass(frozen=True, slots=True)
+class Mean(NeedsOneVector):
+    """The mean of all vectors, which is not robust ("vanilla averaging", LAD, Section VII)."""
+
+    uses_weights = True
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        n = checked_count(self, vectors, context)
+        if context.weights is not None:
+            return weighted_sum(context.weights / n, vectors)
+        return by_columns(_mean, vectors)
+
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return _mean
+
+    def aggregate_sparse(
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        return np.bincount(indices, times_weights(values, context.weights), dimension) / n
+
+
+@dataclass(frozen=True, slots=True)
+class MeanOfSenders(NeedsOneVector):
+    """The mean of the nonzero values in each coordinate, for sparse vectors; not robust.
+
+    After top-k, most coordinates have at most one sender, and the plain mean would divide their
+    values by n. Clipping to the median norm beforehand bounds the norm of a Byzantine vector, but
+    that vector still decides every coordinate that no other device sends. DeMo combines sparse
+    updates in the same way (Peng et al., arXiv 2411.19870).
+    """
+
+    uses_weights = True
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        checked_count(self, vectors, context)
+        column = as_factors(context.weights, len(vectors))[:, None]
+
+        def mean(block: NDArray[np.floating]) -> Floats:
+            sums: Floats = (column * block).sum(axis=0)
+            sums /= np.maximum((column * (block != 0)).sum(axis=0), 1)
+            return sums
+
+        return by_columns(mean, vectors)
+
+    def aggregate_sparse(
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        senders = np.bincount(indices, times_weights(values != 0, context.weights), dimension)
+        sums = np.bincount(indices, times_weights(values, context.weights), dimension)
+        return sums / np.maximum(senders, 1)
+
+
+def _mean(block: NDArray[np.floating]) -> Floats:
+    return np.asarray(block.mean(axis=0, dtype=np.float64))
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +128,7 @@ class TrimmedMean(Trimming):
         share = f / (n - 2 * f)
         return 6 * share * (1 + share)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         n = checked_count(self, vectors, context)
         trim = self.removed_count(n, context.f)
         return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
@@ -101,7 +158,7 @@ class Median(NeedsHonestMajority):
         """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
         return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         n = checked_count(self, vectors, context)
         return by_columns(trimmed_mean_reducer((n - 1) // 2, context.weights), vectors)
 
@@ -113,6 +170,63 @@ class Median(NeedsHonestMajority):
     ) -> Floats:
         trim, weights = (n - 1) // 2, context.weights  # keeps the one or two middle values
         return _sparse_trimmed_mean(indices, values, n, dimension, trim=trim, weights=weights)
+
+
+@dataclass(frozen=True, slots=True)
+class MeanAroundMedian(NeedsHonestMajority):
+    """The mean of the values nearest to the median ("Meamed", Xie et al., arXiv 1802.10116).
+
+    In every coordinate, it averages the n − f values nearest to the median. Ties go to the smaller
+    value; in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
+    """
+
+    uses_weights = True
+
+    def kappa(self, n: int, f: int) -> float:
+        """4f/(n − f) · (1 + κ of the median)."""
+        return _kappa_around(Median().kappa(n, f), n, f)
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        n, f = checked_count(self, vectors, context), context.f
+        return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
+
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return mean_around_reducer((n - 1) // 2, n - f)
+
+
+@dataclass(frozen=True, slots=True)
+class Phocas(Trimming):
+    """The mean of the values nearest to the trimmed mean (Xie et al., arXiv 1805.09682).
+
+    In every coordinate, it computes the mean without the b largest and the b smallest values, and
+    then averages the n − b values nearest to that mean. Ties go to the smaller value. The
+    robustness guarantee requires b ≥ f.
+    """
+
+    uses_weights = True
+
+    def kappa(self, n: int, f: int) -> float:
+        """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
+        return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        b = self.removed_count(n := checked_count(self, vectors, context), context.f)
+        return by_columns(mean_around_reducer(b, n - b, context.weights), vectors)
+
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        b = self.removed_count(n, f)
+        return mean_around_reducer(b, n - b)
+
+
+def _kappa_around(kappa: float, n: int, f: int) -> float:
+    """The κ of averaging the n − f values nearest to a center c whose own κ is `kappa`.
+
+    Let S be any n − f values, with mean x̄ and variance V. The averaged set replaces at most f
+    values of S with values that are no farther from c. So
+    |aggregate − x̄| ≤ 2/(n − f) · Σ|x − c|, summed over the replaced values. Its square is at most
+    4f/(n − f) times the mean of (x − c)² over S, which is V + (c − x̄)².
+    """
+    return 4 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
 
 
 def _sparse_trimmed_mean(
@@ -148,7 +262,7 @@ def _sparse_trimmed_mean(
 
 
 def _kept_weights(
-    columns: Indices, values: NDArray[np.float64], weights: Weights, total: int, trim: int
+    columns: Indices, values: Floats, weights: Weights, total: int, trim: int
 ) -> Weights:
     """The weight that each value keeps after both signs are trimmed from the outside in."""
     groups = 2 * columns + (values < 0)
@@ -168,9 +282,7 @@ def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
     return has_larger
 
 
-def _sort_by_group(
-    columns: Indices, values: NDArray[np.float64]
-) -> tuple[Indices, NDArray[np.float64]]:
+def _sort_by_group(columns: Indices, values: Floats) -> tuple[Indices, Floats]:
     """Sort by group (2 · column, plus 1 if negative), then by descending magnitude; return both."""
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)

@@ -1,4 +1,4 @@
-"""Means of the vectors nearest to a reference: a trusted vector (MoNNA) or the origin."""
+"""Aggregators that compare each vector with a reference: a trusted vector, or the origin."""
 
 import math
 from dataclasses import dataclass
@@ -7,11 +7,13 @@ from typing import Annotated
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.aggregation._blocks import Floats
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms, squared_distances_to
 from comlad.aggregation._protocol import (
     Context,
     NeedsHonestMajority,
+    NeedsOneVector,
     checked_count,
     require_enough,
     unmet,
@@ -47,12 +49,11 @@ class MoNNA(NeedsHonestMajority, Validated):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         n = checked_count(self, vectors, context)
-        order = context.rng.permutation(len(vectors))
         trusted = vectors[trusted_row(self.trusted, context)]
-        nearest = np.argsort(squared_distances_to(vectors, trusted)[order], kind="stable")
-        return mean_of_first(vectors, order[nearest], context.weights, n - context.f)
+        nearest = context.ascending(squared_distances_to(vectors, trusted))
+        return mean_of_first(vectors, nearest, context.weights, n - context.f)
 
 
 def trusted_row(trusted: int, context: Context) -> int:
@@ -96,9 +97,41 @@ class NormThresholding(Validated):
         is_enough = n >= 1 and f >= 0 and self.kept_count(n, f) >= 1
         return None if is_enough else unmet(self, "n > f", n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
-        n = checked_count(self, vectors, context)
-        order = context.rng.permutation(len(vectors))
-        count = self.kept_count(n, context.f)
-        ascending = np.argsort(norms(vectors)[order], kind="stable")
-        return mean_of_first(vectors, order[ascending], context.weights, count)
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        count = self.kept_count(checked_count(self, vectors, context), context.f)
+        return mean_of_first(vectors, context.ascending(norms(vectors)), context.weights, count)
+
+
+@dataclass(frozen=True, slots=True)
+class FLTrust(NeedsOneVector, Validated):
+    """A mean weighted by the cosine similarity to a trusted vector (Cao et al., NDSS 2021).
+
+    "FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping", Algorithm 2. Every other
+    vector is scaled to the norm of the trusted vector, and has the weight max(cosine, 0). If all
+    weights are 0, which the paper leaves open, the result is the trusted vector.
+
+    The paper's server trains on a root dataset of about 100 samples from all classes. Here the
+    server's operator runs one device on that dataset. A round without its vector is skipped.
+    If the server distributes the data, the root dataset is that device's task in each round.
+
+    It does not depend on f, and needs no honest majority: the result is never longer than the
+    trusted vector, and never points against it. It has no κ, and an attacker that aligns its
+    vector with the trusted one can still plant a backdoor.
+
+    Args:
+        trusted: The ID of the device with the root dataset.
+    """
+
+    trusted: DeviceId
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        checked_count(self, vectors, context)
+        root, lengths = trusted_row(self.trusted, context), norms(vectors)
+        divisors = np.where(lengths > 0, lengths, np.inf)
+        direction, total, weights = vectors[root] / divisors[root, None], 0.0, 0.0
+        # Normalize each row first, since a product with a huge vector could overflow.
+        for row in np.delete(np.arange(len(vectors)), root):
+            unit = vectors[row] / divisors[row, None]
+            if (cosine := float(unit @ direction)) > 0:
+                total, weights = total + cosine * unit, weights + cosine
+        return np.array(total * (lengths[root] / weights) if weights else vectors[root], np.float64)

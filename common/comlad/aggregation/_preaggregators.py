@@ -1,0 +1,248 @@
+"""Pre-aggregators: nearest-neighbor mixing (NNM), bucketing and norm clipping."""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation._blocks import Floats, Matrix, by_columns
+from comlad.aggregation._copies import first_copies, order_statistic
+from comlad.aggregation._distances import distance_blocks, is_tall, norms
+from comlad.aggregation._protocol import (
+    ColumnTransform,
+    Context,
+    NeedsHonestMajority,
+    NeedsOneVector,
+    checked_count,
+    unmet,
+)
+from comlad.config import PositiveInt, Validated, require
+
+
+@dataclass(frozen=True, slots=True)
+class NearestNeighborMixing:
+    """Replace each vector with the mean of its n − f nearest neighbors, including itself (NNM).
+
+    Allouah, Farhadkhani, Guerraoui, Gupta, Pinot and Stephan, "Fixing by Mixing", AISTATS 2023.
+    Ties are broken at random rather than by device ID, which an attacker may have chosen.
+
+    NNM raises the accuracy on non-IID data, but it admits backdoors that the aggregator alone would
+    stop: it mixes a nearby Byzantine vector into the honest ones.
+    """
+
+    uses_weights = True
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= f < n else unmet(self, "n > f", n, f)
+
+    def output_counts(self, n: int, f: int) -> tuple[int, int]:
+        return n, f
+
+    def kappa_before(self, kappa: float, n: int, f: int) -> float:
+        """8f/(n − f) · (1 + κ), from Lemma 1 of the paper."""
+        return 8 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+        # Draw even if there are no ties, because the aggregator may use the generator next.
+        order = context.rng.permutation(len(vectors))
+        blocks = self._weights(vectors, context, lambda: order)
+        if not is_tall(vectors):
+            [(_, weights)] = blocks
+            return by_columns(Mixing(weights), vectors)
+        mixed = np.empty(vectors.shape, vectors.dtype)
+        for rows, weights in blocks:
+            np.matmul(weights, vectors, out=mixed[rows])
+        return mixed
+
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
+        order = cache(lambda: context.rng.permutation(len(vectors)))
+        return Mixing(np.vstack([block for _, block in self._weights(vectors, context, order)]))
+
+    def _weights(
+        self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
+    ) -> Iterator[tuple[slice, NDArray[np.floating]]]:
+        """Yield consecutive rows of the n×n mixing matrix and their entries."""
+        count = checked_count(self, vectors, context) - context.f
+        # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
+        for rows, distances in distance_blocks(vectors, context.weights, only_order=True):
+            if context.weights is None:
+                yield rows, _smallest(distances, count, order) * vectors.dtype.type(1 / count)
+            else:
+                drawn = order()
+                nearest = drawn[np.argsort(distances[:, drawn], kind="stable")]
+                copies = first_copies(nearest, context.weights, count)
+                yield rows, (copies / count).astype(vectors.dtype)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Mixing:
+    """A `ColumnTransform` that multiplies a block by a matrix of shape (n', n)."""
+
+    weights: NDArray[np.floating]
+
+    def __call__(self, block: NDArray[np.floating]) -> NDArray[np.floating]:
+        return self.weights @ block
+
+    def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
+        """Deduplicate the rows; return the new mixing and the row counts, in ascending order.
+
+        In high dimensions, most vectors share the same neighbors: those with the smallest norms.
+        """
+        distinct, copies = np.unique(self.weights, axis=0, return_counts=True)
+        order = copies.argsort(kind="stable")
+        return Mixing(distinct[order]), tuple(copies[order].tolist())
+
+
+def _smallest(
+    distances: Floats, count: int, draw_order: Callable[[], NDArray[np.intp]]
+) -> NDArray[np.bool_]:
+    """Mark the `count` smallest values of every row, breaking ties in a random order."""
+    thresholds = np.partition(distances, count - 1, axis=1)[:, count - 1, None]
+    smallest: NDArray[np.bool_] = distances <= thresholds
+    if np.count_nonzero(smallest) == count * len(smallest):
+        return smallest
+    # In these rows too many values are equal to the threshold.
+    rows, order = (np.count_nonzero(smallest, axis=1) > count).nonzero()[0], draw_order()
+    ordered, threshold = distances[rows][:, order], thresholds[rows]
+    less, equal = ordered < threshold, ordered == threshold
+    ties_kept = count - np.count_nonzero(less, axis=1, keepdims=True)
+    kept = less | (equal & (np.cumsum(equal, axis=1) <= ties_kept))
+    smallest[rows[:, None], order] = kept
+    return smallest
+
+
+@dataclass(frozen=True, slots=True)
+class Bucketing(Validated):
+    """Replace random groups of s vectors with their means (Karimireddy et al., ICLR 2022).
+
+    "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", Algorithm 1. The last
+    bucket may have fewer than s vectors. Up to f of the ⌈n/s⌉ buckets contain a Byzantine vector.
+    Honest buckets must be the majority, which limits s to about n/(2f).
+
+    Args:
+        size: s, the number of vectors in a bucket.
+    """
+
+    size: PositiveInt = 2
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        buckets, byzantine = self.output_counts(n, f)
+        if 0 <= 2 * byzantine < buckets:
+            return None
+        return (
+            f"Bucketing with size = {self.size} puts {n} vectors into {buckets} buckets, and "
+            f"{byzantine} of the buckets may be Byzantine; it requires an honest majority"
+        )
+
+    def output_counts(self, n: int, f: int) -> tuple[int, int]:
+        buckets = -(-n // self.size)
+        return buckets, min(f, buckets)
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+        return by_columns(self.column_transform(vectors, context), vectors)
+
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
+        n = checked_count(self, vectors, context)
+        if self.size == 1:
+            return np.copy  # keep the order, so that each row still belongs to its device
+        order = context.rng.permutation(n)
+        buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
+
+        def means(block: NDArray[np.floating]) -> NDArray[np.floating]:
+            means = np.empty((len(buckets), block.shape[1]), block.dtype)
+            for mean, (first, *others) in zip(means, buckets, strict=True):
+                total = block[first].astype(np.float64)  # float32 sums of huge vectors overflow
+                for other in others:
+                    total += block[other]
+                np.divide(total, 1 + len(others), out=mean, casting="same_kind")
+            return means
+
+        return means
+
+
+class _Clipper(ABC):
+    """Scales vectors down to a norm limit; a vector with an infinite norm becomes 0."""
+
+    __slots__ = ()
+    uses_weights = True
+
+    @abstractmethod
+    def _limit(self, row_norms: Floats, context: Context) -> float: ...
+
+    def output_counts(self, n: int, f: int) -> tuple[int, int]:
+        return n, f
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+        return by_columns(self.column_transform(vectors, context), vectors)
+
+    def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
+        checked_count(self, vectors, context)
+        factors, row_norms = np.ones(len(vectors)), norms(vectors)
+        limit = self._limit(row_norms, context)
+        large = row_norms > limit
+        factors[large] = limit / row_norms[large]
+        return lambda block: block * factors[:, None].astype(block.dtype)
+
+
+@dataclass(frozen=True, slots=True)
+class Clipping(NeedsOneVector, _Clipper):
+    """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
+
+    x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest
+    vectors may be clipped too. Clipping to the median norm before `mean` does not depend on f: a
+    minority of the devices with a fraction δ of the weight adds at most δ times an honest norm to
+    the aggregate.
+
+    Args:
+        limit: The maximum norm, or "median" for the median norm of each round. Each device counts
+            once in that median, even with sample weights.
+    """
+
+    limit: float | Literal["median"]
+
+    def __post_init__(self) -> None:
+        is_valid = not isinstance(self.limit, str) and 0 < self.limit < math.inf
+        requirement = 'must be a positive number or "median"'
+        require(is_valid or self.limit == "median", "limit", self.limit, requirement)
+
+    def _limit(self, row_norms: Floats, context: Context) -> float:
+        return float(np.median(row_norms)) if self.limit == "median" else self.limit
+
+
+@dataclass(frozen=True, slots=True)
+class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
+    """Clip the k largest vectors to the next largest norm (ARC, Allouah et al., ICLR 2025).
+
+    k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive Gradient
+    Clipping for Robust Federated Learning", arXiv 2405.14432. Requires n > 2f.
+    """
+
+    def kappa_before(self, kappa: float, n: int, f: int) -> float:
+        """κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
+
+        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and V' and x̄' their
+        variance and mean after clipping. Let c ≤ k of them be clipped, and let D be the sum of the
+        squared reductions of their norms. Clipping is a projection onto a ball. It never increases
+        a distance, and it reduces the squared distance between a clipped and an unclipped vector by
+        at least the squared reduction of the norm. So V − V' ≥ (n − f − c)D/(n − f)², and by
+        Cauchy–Schwarz ‖x̄ − x̄'‖² ≤ cD/(n − f)² ≤ c/(n − f − c) · (V − V'). For any a > 0, the
+        squared error is at most (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖². Choosing a = c/(κ(n − f − c))
+        gives (κ + c/(n − f − c))V.
+        """
+        clipped = _clipped_count(n, f)
+        return kappa + clipped / (n - f - clipped)
+
+    def _limit(self, row_norms: Floats, context: Context) -> float:
+        n = context.count(row_norms)
+        rank = n - _clipped_count(n, context.f) - 1
+        return float(order_statistic(row_norms, context.weights, rank))
+
+
+def _clipped_count(n: int, f: int) -> int:
+    """k, in integer arithmetic. Fewer vectors are clipped if several norms equal the limit."""
+    return 2 * f * (n - f) // n

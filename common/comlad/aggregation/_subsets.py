@@ -1,0 +1,189 @@
+"""Means of the most concentrated subset of n − f vectors: MDA and SMEA."""
+
+import itertools
+import math
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation._blocks import Floats
+from comlad.aggregation._cliques import Conflicts
+from comlad.aggregation._copies import mean_of_first, of_rows, order_statistic
+from comlad.aggregation._distances import finite_gram, squared_distances
+from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
+
+# The search has up to 1.47^f branches. For f = 50, the hardest graph we found took 0.6 s.
+_MAX_F = 50
+# Limits on the number of subsets, and on that number times size², for a search of a few seconds.
+_SUBSETS = 200_000
+_WORK = 200_000_000
+# The total size of the matrices that are decomposed in one call.
+_BATCH = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class MDA(NeedsHonestMajority):
+    """The mean of the n − f vectors with the smallest diameter (El Mhamdi et al., PODC 2020).
+
+    Minimum-diameter averaging, from "Genuinely Distributed Byzantine Machine Learning". The
+    diameter of a subset is its largest pairwise distance. Distances that agree to 12 digits are
+    tied, and ties are broken at random. Instead of trying all subsets, the search bisects on the
+    diameter r: a subset exists if f vertices cover all edges longer than r.
+
+    Requires n > 2f, and f ≤ 50 with `exact`.
+
+    Args:
+        exact: Find the smallest diameter. If false, use the smallest ball that is centered on a
+            vector and contains n − f vectors; its diameter is at most twice the optimum.
+    """
+
+    exact: bool = True
+
+    uses_weights = True
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        if self.exact and f > _MAX_F:
+            return f"exact MDA requires f ≤ {_MAX_F}, but f is {f}; set exact = false"
+        return NeedsHonestMajority.shortfall(self, n, f)
+
+    def kappa(self, n: int, f: int) -> float:
+        """The minimum of 8f²/(n − f) and ρ(1 + √(n − f))², where ρ = f/(n − 2f).
+
+        Without `exact`, it is the minimum of 18f²/(n − f) and ρ(2 + √(n − f))². Let S be the chosen
+        subset, and V the mean of ‖x_i − x̄‖² over the n − f honest vectors. Their diameter D
+        satisfies D² ≤ 2(n − f)V.
+
+        (1) S differs from the honest set in at most f vectors. The two sets intersect, so a vector
+        of S is within diam(S) + D of any honest vector. Since diam(S) ≤ D (2D for a ball),
+        (n − f)‖x̄_S − x̄‖ ≤ f · 2D (f · 3D for a ball).
+
+        (2) As for SMEA, ‖x̄_S − x̄‖ ≤ √ρ (√V_S + √V), where the variance V_S of S is at most
+        diam(S)²/2 ≤ (n − f)V. For a ball, √V_S is at most its radius. The ball around the honest
+        vector nearest to x̄ bounds that radius by √V + √((n − f)V).
+        """
+        if n <= 2 * f:
+            return math.inf
+        share, size = f / (n - 2 * f), n - f
+        if self.exact:
+            return min(8 * f**2 / size, share * (1 + math.sqrt(size)) ** 2)
+        return min(18 * f**2 / size, share * (2 + math.sqrt(size)) ** 2)
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        n = checked_count(self, vectors, context)
+        order = context.rng.permutation(len(vectors))
+        ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
+        size = n - context.f
+        radii = order_statistic(ranks, of_rows(context.weights, order), size - 1)
+        # The first `size` of these vectors form the smallest ball.
+        nearest = np.argsort(ranks[np.argmin(radii)], kind="stable")
+        chosen = _smallest_diameter(ranks, size, nearest[:size]) if self.exact else nearest
+        return mean_of_first(vectors, order[chosen], context.weights, size)
+
+
+def _rank(distances: Floats) -> NDArray[np.intp]:
+    """The rank of each distance; distances that differ only by rounding share a rank."""
+    values = np.unique(distances)
+    new = np.append(True, values[1:] > values[:-1] * (1 + 1e-12))
+    return np.asarray((np.cumsum(new) - 1)[np.searchsorted(values, distances)])
+
+
+def _smallest_diameter(ranks: NDArray[np.intp], size: int, ball: NDArray[np.intp]) -> list[int]:
+    """The first subset of that size, in lexicographic order, with the smallest diameter."""
+    budget = len(ranks) - size
+    # All members of the subset are within one diameter of each other.
+    low = int(np.partition(ranks, size - 1, axis=1)[:, size - 1].min())
+    high = int(ranks[np.ix_(ball, ball)].max())
+    while low < high:
+        middle = (low + high) // 2
+        if Conflicts(ranks > middle).cover(budget) is None:
+            low = middle + 1
+        else:
+            high = middle
+    clique = Conflicts(ranks > low).first_clique(size)
+    assert clique is not None
+    return clique
+
+
+@dataclass(frozen=True, slots=True)
+class SMEA(NeedsHonestMajority):
+    """The mean of the n − f vectors with the smallest covariance (Allouah et al., ICML 2023).
+
+    Smallest maximum eigenvalue averaging, from "On the Privacy-Robustness-Utility Trilemma in
+    Distributed Learning". Among all subsets of n − f vectors, it selects the one that minimizes the
+    top eigenvalue of the covariance. Eigenvalues that agree to 12 digits are tied, and ties are
+    broken at random.
+
+    Requires n > 2f. The search is exhaustive and must finish within seconds, which limits f to 9
+    for 20 vectors and to 2 for 100 vectors.
+    """
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        if (reason := NeedsHonestMajority.shortfall(self, n, f)) or _feasible(n, f):
+            return reason
+        most = next(fewer for fewer in range(f) if not _feasible(n, fewer + 1))
+        return f"SMEA cannot search all subsets of {n} vectors with f = {f}; it requires f ≤ {most}"
+
+    def kappa(self, n: int, f: int) -> float:
+        """4f/(n − 2f).
+
+        The chosen subset S and the honest set H share a set T of at least n − 2f vectors. Along any
+        unit vector, the means of a set A and of its subset T differ by at most
+        √((|A| − |T|) / |T| · λ_A), where λ_A is the top eigenvalue of A. Applying this to S and H
+        along x̄_S − x̄_H gives ‖x̄_S − x̄_H‖ ≤ √ρ (√λ_S + √λ_H), with ρ = f/(n − 2f). Finally,
+        λ_S ≤ λ_H, and λ_H is at most the honest variance.
+        """
+        return 4 * f / (n - 2 * f) if n > 2 * f else math.inf
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+        n = checked_count(self, vectors, context)
+        # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
+        order, gram = finite_gram(vectors, None, context.rng.permutation(n))
+        chosen = order[_smallest_eigenvalue(np.asarray(gram), min(n - context.f, len(order)))]
+        return mean_of_first(vectors, chosen, None, len(chosen))
+
+
+def _feasible(n: int, f: int) -> bool:
+    subsets = math.comb(n, f)
+    return f == 0 or (subsets <= _SUBSETS and subsets * (n - f) ** 2 <= _WORK)
+
+
+def _smallest_eigenvalue(gram: Floats, size: int) -> NDArray[np.intp]:
+    """The first subset, in lexicographic order, that minimizes the top eigenvalue."""
+    n = len(gram)
+    if size == n:
+        return np.arange(n)
+    count = math.comb(n, size)
+    members = itertools.chain.from_iterable(itertools.combinations(range(n), size))
+    subsets = np.fromiter(members, np.intp, count * size).reshape(count, size)
+    # The variance along any direction is a lower bound on the top eigenvalue. Byzantine vectors
+    # stand out along the top eigenvector of all vectors, so that direction prunes most subsets.
+    bounds = _along_top(gram)[subsets].var(axis=1)
+    order = np.argsort(bounds, kind="stable")
+    eigenvalues = np.full(count, np.inf)
+    batch = max(_BATCH // size**2, 1)
+    for start in range(0, count, batch):
+        rows = order[start : start + batch]
+        if bounds[rows[0]] > eigenvalues.min() * (1 + 1e-9):
+            break
+        centered = _centered(gram[subsets[rows, :, None], subsets[rows, None, :]])
+        eigenvalues[rows] = np.maximum(np.linalg.eigvalsh(centered)[:, -1] / size, 0)
+    # Eigenvalues that differ only by rounding are tied.
+    return np.asarray(subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))])
+
+
+def _along_top(gram: Floats) -> Floats:
+    """⟨v, x_i⟩ up to a constant, where v is the top eigenvector of the overall covariance."""
+    top = np.linalg.eigh(_centered(gram))[1][:, -1]
+    # Use the uncentered products: next to a huge Byzantine vector, the centered products of honest
+    # vectors are pure rounding error.
+    along = gram @ top
+    norm = np.sqrt(max(top @ along, 0))
+    return along / norm if norm > 0 else np.zeros(len(gram))
+
+
+def _centered(gram: Floats) -> Floats:
+    """The Gram matrix of the vectors after subtracting their mean."""
+    means = gram.mean(axis=-1, keepdims=True)
+    overall = means.mean(axis=-2, keepdims=True)
+    return np.asarray(gram - means - means.swapaxes(-1, -2) + overall)
