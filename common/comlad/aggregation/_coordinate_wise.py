@@ -9,25 +9,18 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Floats, Indices, by_columns, weighted_sum
 from comlad.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, as_factors, times_weights
-from comlad.aggregation._protocol import (
-    ColumnReducer,
-    Context,
-    NeedsHonestMajority,
-    NeedsOneVector,
-    checked_count,
-    unmet,
-)
+from comlad.aggregation._protocol import ColumnReducer, Component, Context, NeedsHonestMajority
 from comlad.config import require
 
 
 @dataclass(frozen=True, slots=True)
-class Mean(NeedsOneVector):
+class Mean(Component):
     """The mean of all vectors, which is not robust ("vanilla averaging", LAD, Section VII)."""
 
     uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         if context.weights is not None:
             return weighted_sum(context.weights / n, vectors)
         return by_columns(_mean, vectors)
@@ -42,7 +35,7 @@ class Mean(NeedsOneVector):
 
 
 @dataclass(frozen=True, slots=True)
-class MeanOfSenders(NeedsOneVector):
+class MeanOfSenders(Component):
     """The mean of the nonzero values in each coordinate, for sparse vectors; not robust.
 
     After top-k, most coordinates have at most one sender, and the plain mean would divide their
@@ -54,7 +47,7 @@ class MeanOfSenders(NeedsOneVector):
     uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        checked_count(self, vectors, context)
+        self._checked_count(vectors, context)
         column = as_factors(context.weights, len(vectors))[:, None]
 
         def mean(block: NDArray[np.floating]) -> Floats:
@@ -77,7 +70,7 @@ def _mean(block: NDArray[np.floating]) -> Floats:
 
 
 @dataclass(frozen=True, slots=True)
-class Trimming:
+class Trimming(Component):
     """A base class for aggregators that drop the b largest and b smallest values of a coordinate.
 
     Args:
@@ -105,7 +98,7 @@ class Trimming:
         if 0 <= 2 * (count := self.removed_count(n, f)) < n:
             return None
         if self.trim is None:
-            return unmet(self, "n > 2f", n, f)
+            return self._unmet("n > 2f", n, f)
         return f"trim = {self.trim} drops {count} values at each end, which leaves none of {n}"
 
 
@@ -129,7 +122,7 @@ class TrimmedMean(Trimming):
         return 6 * share * (1 + share)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         trim = self.removed_count(n, context.f)
         return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
 
@@ -159,7 +152,7 @@ class Median(NeedsHonestMajority):
         return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         return by_columns(trimmed_mean_reducer((n - 1) // 2, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
@@ -187,7 +180,7 @@ class MeanAroundMedian(NeedsHonestMajority):
         return _kappa_around(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n, f = checked_count(self, vectors, context), context.f
+        n, f = self._checked_count(vectors, context), context.f
         return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
@@ -210,7 +203,7 @@ class Phocas(Trimming):
         return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        b = self.removed_count(n := checked_count(self, vectors, context), context.f)
+        b = self.removed_count(n := self._checked_count(vectors, context), context.f)
         return by_columns(mean_around_reducer(b, n - b, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:

@@ -11,12 +11,12 @@ from comlad.aggregation._blocks import Floats, by_columns
 from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
-from comlad.aggregation._protocol import Context, checked_count, unmet
-from comlad.config import PositiveInt, Validated
+from comlad.aggregation._protocol import Component, Context
+from comlad.config import PositiveInt
 
 
 @dataclass(frozen=True, slots=True)
-class _KrumScores:
+class _KrumScores(Component):
     """The ranking of vectors by their Krum scores.
 
     Args:
@@ -28,8 +28,8 @@ class _KrumScores:
 
     def shortfall(self, n: int, f: int) -> str | None:
         if self.neighbors == "n-f-2":
-            return None if 0 <= 2 * f < n - 2 else unmet(self, "n > 2f + 2", n, f)
-        return None if 0 <= 2 * f < n else unmet(self, "n > 2f", n, f)
+            return None if 0 <= 2 * f < n - 2 else self._unmet("n > 2f + 2", n, f)
+        return None if 0 <= 2 * f < n else self._unmet("n > 2f", n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """6(1 + f/(n − 2f)) with n − f − 1 neighbors; 6(n − f)/(n − 2f − 1) with n − f − 2.
@@ -43,7 +43,7 @@ class _KrumScores:
         return 6 * (n - f) / honest if honest > 0 else math.inf
 
     def _ranking(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.intp]:
-        n, weights = checked_count(self, vectors, context), context.weights
+        n, weights = self._checked_count(vectors, context), context.weights
         count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):
@@ -74,7 +74,7 @@ class Krum(_KrumScores):
 
 
 @dataclass(frozen=True, slots=True)
-class MultiKrum(_KrumScores, Validated):
+class MultiKrum(_KrumScores):
     """The mean of the vectors with the lowest Krum scores (Blanchard et al., NeurIPS 2017).
 
     The paper does not specify how many vectors to average. ByzFL averages n − f vectors and uses
@@ -105,7 +105,7 @@ class MultiKrum(_KrumScores, Validated):
 
 
 @dataclass(frozen=True, slots=True)
-class Bulyan:
+class Bulyan(Component):
     """Select n − 2f vectors by Krum and average them around their median (El Mhamdi et al., 2018).
 
     "The Hidden Vulnerability of Distributed Learning in Byzantium", ICML 2018. Krum selects one of
@@ -118,7 +118,7 @@ class Bulyan:
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return None if 0 <= 4 * f <= n - 3 else unmet(self, "n ≥ 4f + 3", n, f)
+        return None if 0 <= 4 * f <= n - 3 else self._unmet("n ≥ 4f + 3", n, f)
 
     def kappa(self, n: int, f: int) -> float:
         """(√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
@@ -139,7 +139,7 @@ class Bulyan:
         return (within + math.sqrt(2 * f / (n - 3 * f))) ** 2
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
         remaining = np.arange(n)

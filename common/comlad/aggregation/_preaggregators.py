@@ -13,19 +13,12 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Floats, Matrix, by_columns
 from comlad.aggregation._copies import first_copies, order_statistic
 from comlad.aggregation._distances import distance_blocks, is_tall, norms
-from comlad.aggregation._protocol import (
-    ColumnTransform,
-    Context,
-    NeedsHonestMajority,
-    NeedsOneVector,
-    checked_count,
-    unmet,
-)
-from comlad.config import PositiveInt, Validated, require
+from comlad.aggregation._protocol import ColumnTransform, Component, Context, NeedsHonestMajority
+from comlad.config import PositiveInt, require
 
 
 @dataclass(frozen=True, slots=True)
-class NearestNeighborMixing:
+class NearestNeighborMixing(Component):
     """Replace each vector with the mean of its n − f nearest neighbors, including itself (NNM).
 
     Allouah, Farhadkhani, Guerraoui, Gupta, Pinot and Stephan, "Fixing by Mixing", AISTATS 2023.
@@ -38,7 +31,7 @@ class NearestNeighborMixing:
     uses_weights = True
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return None if 0 <= f < n else unmet(self, "n > f", n, f)
+        return None if 0 <= f < n else self._unmet("n > f", n, f)
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
@@ -67,7 +60,7 @@ class NearestNeighborMixing:
         self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
     ) -> Iterator[tuple[slice, NDArray[np.floating]]]:
         """Yield consecutive rows of the n×n mixing matrix and their entries."""
-        count = checked_count(self, vectors, context) - context.f
+        count = self._checked_count(vectors, context) - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         for rows, distances in distance_blocks(vectors, context.weights, only_order=True):
             if context.weights is None:
@@ -117,7 +110,7 @@ def _smallest(
 
 
 @dataclass(frozen=True, slots=True)
-class Bucketing(Validated):
+class Bucketing(Component):
     """Replace random groups of s vectors with their means (Karimireddy et al., ICLR 2022).
 
     "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", Algorithm 1. The last
@@ -147,7 +140,7 @@ class Bucketing(Validated):
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         if self.size == 1:
             return np.copy  # keep the order, so that each row still belongs to its device
         order = context.rng.permutation(n)
@@ -165,7 +158,7 @@ class Bucketing(Validated):
         return means
 
 
-class _Clipper(ABC):
+class _Clipper(Component, ABC):
     """Scales vectors down to a norm limit; a vector with an infinite norm becomes 0."""
 
     __slots__ = ()
@@ -181,7 +174,7 @@ class _Clipper(ABC):
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        checked_count(self, vectors, context)
+        self._checked_count(vectors, context)
         factors, row_norms = np.ones(len(vectors)), norms(vectors)
         limit = self._limit(row_norms, context)
         large = row_norms > limit
@@ -190,7 +183,7 @@ class _Clipper(ABC):
 
 
 @dataclass(frozen=True, slots=True)
-class Clipping(NeedsOneVector, _Clipper):
+class Clipping(_Clipper):
     """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
     x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Indices
 from comlad.aggregation._copies import total_weight
+from comlad.config import Validated
 from comlad.errors import ConfigError
 
 
@@ -150,37 +151,31 @@ class SparseAggregator(Protocol):
         """
 
 
-class NeedsHonestMajority:
-    """A base class for components that require n > 2f."""
+class Component(Validated):
+    """The base class of built-in aggregators and pre-aggregators; by default, any n ≥ 1 works."""
 
     __slots__ = ()
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return None if 0 <= 2 * f < n else unmet(self, "n > 2f", n, f)
+        return None if n >= 1 else self._unmet("n ≥ 1", n, f)
+
+    def _unmet(self, requirement: str, n: int, f: int) -> str:
+        return f"{type(self).__name__} requires {requirement}, but n = {n} and f = {f}"
+
+    def _checked_count(self, vectors: Sized, context: Context) -> int:
+        """Return `context.count(vectors)`, or raise ConfigError if there is a `shortfall`."""
+        require_enough(self.shortfall(n := context.count(vectors), context.f))
+        return n
 
 
-class NeedsOneVector:
-    """A base class for components that work for any n ≥ 1, regardless of f."""
-
+class NeedsHonestMajority(Component):
     __slots__ = ()
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return None if n >= 1 else unmet(self, "n ≥ 1", n, f)
-
-
-def unmet(component: object, requirement: str, n: int, f: int) -> str:
-    """The `shortfall` of a component whose requirement on n and f does not hold."""
-    return f"{type(component).__name__} requires {requirement}, but n = {n} and f = {f}"
+        return None if 0 <= 2 * f < n else self._unmet("n > 2f", n, f)
 
 
 def require_enough(shortfall: str | None) -> None:
     """Raise a ConfigError with the reason, unless it is None."""
     if shortfall is not None:
         raise ConfigError(shortfall, code="too-few-replies")
-
-
-def checked_count(component: Any, vectors: Sized, context: Context) -> int:
-    """Return `context.count(vectors)`, or raise ConfigError if the component requires more."""
-    n = context.count(vectors)
-    require_enough(component.shortfall(n, context.f))
-    return n

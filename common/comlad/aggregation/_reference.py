@@ -10,15 +10,8 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Floats
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms, squared_distances_to
-from comlad.aggregation._protocol import (
-    Context,
-    NeedsHonestMajority,
-    NeedsOneVector,
-    checked_count,
-    require_enough,
-    unmet,
-)
-from comlad.config import Decay, Validated
+from comlad.aggregation._protocol import Component, Context, NeedsHonestMajority, require_enough
+from comlad.config import Decay
 from comlad.errors import ConfigError
 
 DeviceId = Annotated[int, lambda x: x >= 0, "must be a device ID"]
@@ -26,7 +19,7 @@ MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that
 
 
 @dataclass(frozen=True, slots=True)
-class MoNNA(NeedsHonestMajority, Validated):
+class MoNNA(NeedsHonestMajority):
     """The mean of the n − f vectors nearest to a trusted vector (Farhadkhani et al., ICML 2023).
 
     "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts itself.
@@ -50,7 +43,7 @@ class MoNNA(NeedsHonestMajority, Validated):
     uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         trusted = vectors[trusted_row(self.trusted, context)]
         nearest = context.ascending(squared_distances_to(vectors, trusted))
         return mean_of_first(vectors, nearest, context.weights, n - context.f)
@@ -66,7 +59,7 @@ def trusted_row(trusted: int, context: Context) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class NormThresholding(Validated):
+class NormThresholding(Component):
     """The mean of the ⌈(1 − β)n⌉ vectors with the smallest norms (Ghosh et al., 2019).
 
     Ghosh, Maity, Kadhe, Mazumdar and Ramchandran, "Communication-Efficient and Byzantine-Robust
@@ -95,15 +88,15 @@ class NormThresholding(Validated):
 
     def shortfall(self, n: int, f: int) -> str | None:
         is_enough = n >= 1 and f >= 0 and self.kept_count(n, f) >= 1
-        return None if is_enough else unmet(self, "n > f", n, f)
+        return None if is_enough else self._unmet("n > f", n, f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        count = self.kept_count(checked_count(self, vectors, context), context.f)
+        count = self.kept_count(self._checked_count(vectors, context), context.f)
         return mean_of_first(vectors, context.ascending(norms(vectors)), context.weights, count)
 
 
 @dataclass(frozen=True, slots=True)
-class FLTrust(NeedsOneVector, Validated):
+class FLTrust(Component):
     """A mean weighted by the cosine similarity to a trusted vector (Cao et al., NDSS 2021).
 
     "FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping", Algorithm 2. Every other
@@ -125,7 +118,7 @@ class FLTrust(NeedsOneVector, Validated):
     trusted: DeviceId
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        checked_count(self, vectors, context)
+        self._checked_count(vectors, context)
         root, lengths = trusted_row(self.trusted, context), norms(vectors)
         divisors = np.where(lengths > 0, lengths, np.inf)
         direction, total, weights = vectors[root] / divisors[root, None], 0.0, 0.0

@@ -19,8 +19,8 @@ from comlad.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
-from comlad.config import PositiveFloat, PositiveInt, Validated
+from comlad.aggregation._protocol import Context, NeedsHonestMajority
+from comlad.config import PositiveFloat, PositiveInt
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT = 1000
@@ -32,7 +32,7 @@ _Radius = Annotated[float, lambda x: x > 0, "must be positive"]  # infinity clip
 
 
 @dataclass(frozen=True, slots=True)
-class GeometricMedian(NeedsHonestMajority, Validated):
+class GeometricMedian(NeedsHonestMajority):
     """The point with the smallest sum of distances to all vectors (RFA, Pillutla et al., 2022).
 
     "Robust Aggregation for Federated Learning", IEEE Transactions on Signal Processing 70,
@@ -67,7 +67,7 @@ class GeometricMedian(NeedsHonestMajority, Validated):
         return Median().kappa(n, f) if exact else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         if self.start == "median" or isinstance(gram, FactoredGram):
             squares = median_and_squares(vectors, context.weights)[1]
@@ -93,7 +93,7 @@ class GeometricMedian(NeedsHonestMajority, Validated):
 
 
 @dataclass(frozen=True, slots=True)
-class MaximumCorrentropy(NeedsHonestMajority, Validated):
+class MaximumCorrentropy(NeedsHonestMajority):
     """A local maximum of Σ exp(−‖z − x_i‖² / 2σ²) (Luan, Li, Liu and Chen, TNNLS 36(1), 2025).
 
     "Robust federated learning: maximum correntropy aggregation against Byzantine attacks". Starting
@@ -115,7 +115,7 @@ class MaximumCorrentropy(NeedsHonestMajority, Validated):
     uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        checked_count(self, vectors, context)
+        self._checked_count(vectors, context)
         start, squares = median_and_squares(vectors, context.weights)
         if self.bandwidth is None:
             variance = median_of(squares, context.weights)
@@ -144,7 +144,7 @@ def _kernel(squares: Floats, variance: float, copies: Floats) -> Floats:
 
 
 @dataclass(frozen=True, slots=True)
-class CenteredClipping(NeedsHonestMajority, Validated):
+class CenteredClipping(NeedsHonestMajority):
     """The mean of vectors clipped around the previous aggregate (Karimireddy et al., ICML 2021).
 
     Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization". It repeats
@@ -171,7 +171,7 @@ class CenteredClipping(NeedsHonestMajority, Validated):
     uses_weights = True
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n, dimension = checked_count(self, vectors, context), vectors.shape[1]
+        n, dimension = self._checked_count(vectors, context), vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
         for _ in range(self.iterations):
             distances = np.sqrt(squared_distances_to(vectors, center))
@@ -211,7 +211,7 @@ class FABA(NeedsHonestMajority):
         return (f * (1 + 2 * f / (n - 2 * f)) + math.sqrt(f)) ** 2 / (n - f)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         # Vectors whose norms overflow are the farthest from any mean, so they are removed first.
         order, gram = finite_gram(vectors, context.weights, context.rng.permutation(len(vectors)))
         copies = as_factors(context.weights, len(vectors))[order]
@@ -262,7 +262,7 @@ class CAF(NeedsHonestMajority):
         return 2 * f / (n - 3 * f) * (1 + math.sqrt(2 * (n - f) / (n - 2 * f))) ** 2
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         weights = best = as_factors(context.weights, len(vectors))[rows]
         lowest = math.inf

@@ -11,7 +11,7 @@ from comlad.aggregation._blocks import Floats
 from comlad.aggregation._cliques import Conflicts
 from comlad.aggregation._copies import mean_of_first, of_rows, order_statistic
 from comlad.aggregation._distances import finite_gram, squared_distances
-from comlad.aggregation._protocol import Context, NeedsHonestMajority, checked_count
+from comlad.aggregation._protocol import Context, NeedsHonestMajority
 
 # The search has up to 1.47^f branches. For f = 50, the hardest graph we found took 0.6 s.
 _MAX_F = 50
@@ -70,7 +70,7 @@ class MDA(NeedsHonestMajority):
         return min(18 * f**2 / size, share * (2 + math.sqrt(size)) ** 2)
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         order = context.rng.permutation(len(vectors))
         ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
         size = n - context.f
@@ -136,7 +136,7 @@ class SMEA(NeedsHonestMajority):
         return 4 * f / (n - 2 * f) if n > 2 * f else math.inf
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = checked_count(self, vectors, context)
+        n = self._checked_count(vectors, context)
         # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
         order, gram = finite_gram(vectors, None, context.rng.permutation(n))
         chosen = order[_smallest_eigenvalue(np.asarray(gram), min(n - context.f, len(order)))]
