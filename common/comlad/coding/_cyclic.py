@@ -10,14 +10,14 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.coding._protocol import Coding, Indices
-from comlad.config import require
+from comlad.config import PositiveInt, Validated, require
 
 # The number of gradient values that are copied at a time, chosen to fit in the cache.
 _MAX_COPIED = 2**16
 
 
 @dataclass(frozen=True, slots=True)
-class Cyclic:
+class Cyclic(Validated):
     """The cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
 
     Row i of the task matrix Ŝ has ones at i, i+1, …, i+d−1 modulo N. In every round, the tasks T
@@ -34,11 +34,11 @@ class Cyclic:
 
     coordinate_wise: ClassVar[bool] = True
 
-    load: int = 1
+    load: PositiveInt = 1
     tasks: Literal["redrawn", "fixed"] | None = None
 
     def __post_init__(self) -> None:
-        require(self.load >= 1, "load", self.load, "must be at least 1")
+        Validated.__post_init__(self)
         if self.tasks is None:
             object.__setattr__(self, "tasks", "fixed" if self.load == 1 else "redrawn")
 

@@ -9,14 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._packing import require_zero_padding
-from comlad.compression._payload import (
-    Buffer,
-    Indices,
-    Payload,
-    malformed,
-    not_finite,
-    require_dense,
-)
+from comlad.compression._payload import Buffer, Payload, malformed, not_finite
 from comlad.compression._protocol import Draws, Preserved, Quantizer
 from comlad.config import require
 from comlad.process.memory import recycled
@@ -77,17 +70,16 @@ class ChunkQuantization(Quantizer):
             packed[:] = _pack(codes.reshape(-1), self.bits)
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        data = np.frombuffer(values, np.uint8)
-        largest = data[: self._scale_bytes(dimension)].view("<u2").max(keepdims=True, initial=0)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        octets = np.frombuffer(data, np.uint8)
+        largest = octets[: self._scale_bytes(dimension)].view("<u2").max(keepdims=True, initial=0)
         if largest[0] >= _INFINITY:
             scale = _as_floats(largest)[0]
             if not np.isfinite(scale):
                 raise not_finite("a scale", scale)
             raise malformed(f"a scale must not be negative, but is {scale}")
-        require_zero_padding(values, dimension * self.bits)
-        return Payload(self._decode(data, dimension), values)
+        require_zero_padding(data, dimension * self.bits)
+        return self._decode(octets, dimension)
 
     def _bits(self, dimension: int) -> int:
         return 8 * self._scale_bytes(dimension) + dimension * self.bits

@@ -15,17 +15,10 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
-from comlad.compression._payload import (
-    Buffer,
-    Indices,
-    Payload,
-    malformed,
-    not_finite,
-    require_dense,
-)
+from comlad.compression._payload import Buffer, Payload, malformed, not_finite
 from comlad.compression._protocol import Draws, Preserved, Quantizer
 
-# The number of sign and exponent bits, the smallest exponent, and the largest exponent.
+# For `Natural`: the number of sign and exponent bits, the smallest exponent and the largest one.
 _FORMATS: dict[str, tuple[int, int, int]] = {
     "float32": (9, -126, 127),
     "float64": (12, -1022, 1023),
@@ -66,10 +59,8 @@ class Identity(Quantizer):
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         return FLOAT_TYPES[self.dtype or "float64"].write(vector, draws)
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        floats = FLOAT_TYPES[self.dtype or "float64"]
-        require_dense(values, indices, floats.size(dimension))
-        return Payload(floats.read(values), values)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        return FLOAT_TYPES[self.dtype or "float64"].read(data)
 
     def _bits(self, dimension: int) -> int:
         return 8 * FLOAT_TYPES[self.dtype or "float64"].size(dimension)
@@ -116,12 +107,11 @@ class Natural(Quantizer):
         codes = values.view(f"u{values.itemsize}") >> 8 * values.itemsize - self._width
         return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        codes, size = unpack_codes(values, dimension, self._width), np.dtype(self.dtype).itemsize
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        codes, size = unpack_codes(data, dimension, self._width), np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
         floats = codes.astype(f"u{size}") << 8 * size - self._width
-        return Payload(floats.view(self.dtype), values)
+        return floats.view(self.dtype)
 
     def _bits(self, dimension: int) -> int:
         return dimension * self._width

@@ -111,14 +111,6 @@ def check_indices(indices: Indices, count: int, dimension: int) -> None:
         raise MessageError(message, key="indices")
 
 
-def require_dense(values: Buffer, indices: bytes, size: int) -> None:
-    """Raise MessageError unless there are `size` bytes of values and no indices."""
-    if len(values) != size:
-        raise wrong_size("values", len(values), size)
-    if indices:
-        raise wrong_size("indices", len(indices), 0)
-
-
 def wrong_size(field: str, found: int, expected: int) -> MessageError:
     """The error for a message whose "values" or "indices" have the wrong number of bytes."""
     message = f"expected {expected} bytes of {field}, but got {found}"

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Indices, Message, Payload
+from comlad.compression._payload import Buffer, Indices, Message, Payload, wrong_size
 from comlad.config import Validated, replaces_only
 
 # The server chooses the kept coordinates: never, for each device, or once for the whole round.
@@ -139,8 +139,19 @@ class Quantizer(Validated):
     def _bits(self, dimension: int) -> int:
         raise NotImplementedError
 
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        """Check and decode bytes of the right size."""
+        raise NotImplementedError
+
     def check(self, dimension: int) -> None:
         """Accept every length."""
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        if len(values) != (size := self.max_bytes(dimension)):
+            raise wrong_size("values", len(values), size)
+        if indices:
+            raise wrong_size("indices", len(indices), 0)
+        return Payload(self._read_values(values, dimension), values)
 
     def max_bytes(self, dimension: int) -> int:
         return -(-self._bits(dimension) // 8)

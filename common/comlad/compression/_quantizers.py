@@ -3,7 +3,7 @@
 import logging
 from dataclasses import dataclass
 from math import inf, isfinite, nan, sqrt
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ from comlad.compression._packing import (
     unpack_codes,
     unpack_scale,
 )
-from comlad.compression._payload import Buffer, Indices, Payload, malformed, require_dense
+from comlad.compression._payload import Buffer, Payload, malformed
 from comlad.compression._protocol import Draws, Preserved, Quantizer
 from comlad.config import require
 
@@ -69,17 +69,16 @@ class Qsgd(Quantizer):
         data = pack_scales(norm) + pack_codes(codes, self._width)
         return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        norm = unpack_scale(values, "the norm")
-        codes = unpack_codes(values[8:], dimension, self._width)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        norm = unpack_scale(data, "the norm")
+        codes = unpack_codes(data[8:], dimension, self._width)
         if (largest := largest_magnitude(codes, self._width)) > self.levels:
             raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
         if not norm:
             require_zeros(codes, "the norm is 0")
         sign, signed = 1 << self._width - 1, codes.view(np.int32)
         multiples = np.where(signed < sign, signed, sign - signed)
-        return Payload(norm * (multiples / self.levels), values)
+        return norm * (multiples / self.levels)
 
     def _bits(self, dimension: int) -> int:
         return 64 + dimension * self._width
@@ -120,9 +119,8 @@ class TernGrad(Quantizer):
         data = pack_scales(scale) + (digits.reshape(-1, 5) @ _PLACES).tobytes()
         return Payload(np.take([0 * scale, scale, -scale], digits[:count]), data)
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        scale, octets = unpack_scale(values, "the scale"), np.frombuffer(values, np.uint8, offset=8)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        scale, octets = unpack_scale(data, "the scale"), np.frombuffer(data, np.uint8, offset=8)
         if octets.max() >= len(_DIGITS):
             raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
         digits = _DIGITS.take(octets, axis=0).reshape(-1)
@@ -130,7 +128,7 @@ class TernGrad(Quantizer):
             raise malformed("the unused digits of the last byte must be 0")
         if not scale:
             require_zeros(digits, "the scale is 0")
-        return Payload(np.take([0, scale, -scale], digits[:dimension]), values)
+        return np.take([0, scale, -scale], digits[:dimension])
 
     def _bits(self, dimension: int) -> int:
         return 64 + 8 * -(-dimension // 5)
@@ -160,12 +158,11 @@ class ScaledSign(Quantizer):
         negative = (vector < 0) & (scale > 0)
         return Payload(np.take([scale, -scale], negative), pack_scales(scale) + pack_bits(negative))
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        scale, negative = unpack_scale(values, "the scale"), unpack_bits(values[8:], dimension)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        scale, negative = unpack_scale(data, "the scale"), unpack_bits(data[8:], dimension)
         if not scale:
             require_zeros(negative, "the scale is 0")
-        return Payload(np.take([scale, -scale], negative), values)
+        return np.take([scale, -scale], negative)
 
     def _bits(self, dimension: int) -> int:
         return 64 + dimension
@@ -224,16 +221,15 @@ class StochasticQuantization(Quantizer):
             upper = draws.rng.random(len(vector)) < chances
         return Payload(np.take([low, high], upper), pack_scales(low, high) + pack_bits(upper))
 
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        require_dense(values, indices, self.max_bytes(dimension))
-        low = unpack_scale(values, "the lower level", least=-inf)
-        high = unpack_scale(values[8:16], "the upper level", least=low)
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        low = unpack_scale(data, "the lower level", least=-inf)
+        high = unpack_scale(data[8:16], "the upper level", least=low)
         if self.range not in ("data", (low, high)):
             raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
-        upper = unpack_bits(values[16:], dimension)
+        upper = unpack_bits(data[16:], dimension)
         if low == high:
             require_zeros(upper, "both levels are equal")
-        return Payload(np.take([low, high], upper), values)
+        return np.take([low, high], upper)
 
     def _bits(self, dimension: int) -> int:
         return 2 * 64 + dimension
