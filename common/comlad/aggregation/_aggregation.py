@@ -43,8 +43,8 @@ from comlad.config import error_context, has_shortcut, invalid, replaces_only, r
 from comlad.errors import ConfigError
 
 # The components that can read `Rows`. Plug-ins, including subclasses of these, expect an array.
-_BLOCK_AGGREGATORS = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
-_BLOCK_TRANSFORMS = {NearestNeighborMixing, Clipping, AdaptiveRobustClipping, Bucketing}
+_BLOCK_RULES: set[type] = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
+_BLOCK_TRANSFORMS: set[type] = {NearestNeighborMixing, Clipping, AdaptiveRobustClipping, Bucketing}
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +222,7 @@ class Aggregation:
     def reads_rows(self) -> bool:
         """True for a coordinate-wise aggregator after at most one pre-aggregator."""
         has_transform = all(type(component) in _BLOCK_TRANSFORMS for component in self.before)
-        return type(self.rule) in _BLOCK_AGGREGATORS and len(self.before) <= 1 and has_transform
+        return type(self.rule) in _BLOCK_RULES and len(self.before) <= 1 and has_transform
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""

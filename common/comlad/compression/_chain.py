@@ -78,7 +78,7 @@ class Chain:
     def compress_batch(
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
-        if is_batched(self.first.__class__, "compress"):
+        if is_batched(self.first, "compress"):
             first = cast("DataIndependentSparsifier", self.first)
             return first.compress_batch(vectors, draws, self._compress_values)
         sparse = map(self.first.compress, vectors, draws)  # lazy, to keep the order of draws

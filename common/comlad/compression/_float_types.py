@@ -111,7 +111,7 @@ class Natural(Quantizer):
         codes, size = unpack_codes(data, dimension, self._width), np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
         floats = codes.astype(f"u{size}") << 8 * size - self._width
-        return floats.view(self.dtype)
+        return np.asarray(floats.view(self.dtype))
 
     def _bits(self, dimension: int) -> int:
         return dimension * self._width

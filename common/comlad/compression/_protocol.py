@@ -170,7 +170,7 @@ def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    if not (len(vectors) and is_batched(compressor.__class__, "compress")):
+    if not (len(vectors) and is_batched(compressor, "compress")):
         return list(map(compressor.compress, vectors, draws))
     payloads: list[Payload] = []
     for batch in _batches(len(vectors), len(vectors[0])):
@@ -189,7 +189,7 @@ def read_all(
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    if is_batched(compressor.__class__, "read"):
+    if is_batched(compressor, "read"):
         read = cast("Any", compressor).read_batch
         batches = [
             read(messages[i], dimension, masks[i]) for i in _batches(len(messages), dimension)
@@ -202,12 +202,16 @@ def read_all(
     return payloads
 
 
-@cache
-def is_batched(cls: type, method: str) -> bool:
+def is_batched(compressor: object, method: str) -> bool:
     """Return True if there is a `METHOD_batch`, and no subclass has overridden only `METHOD`.
 
     Batch methods are internal to the built-in sparsifiers. They return checked results.
     """
+    return _has_batch_method(cast("Any", type(compressor)), method)
+
+
+@cache
+def _has_batch_method(cls: type, method: str) -> bool:
     return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
 
 

@@ -158,7 +158,7 @@ class DataIndependentSparsifier(BaseSparsifier):
         second: SecondStage | None = None,
     ) -> list[Payload]:
         dimension = len(vectors[0])
-        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self.__class__, "draw_indices"):
+        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self, "draw_indices"):
             # Lazy: a device must finish its random rounding before the next one draws its indices.
             rows = (self.draw_indices(dimension, own) for own in draws)
             return self._payloads(vectors, draws, rows, second)
@@ -179,7 +179,7 @@ def read_all_indices(
     masks: Sequence[Indices | None],
 ) -> Rows:
     """Decode and check the indices of each message."""
-    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier.__class__, "read_indices"):
+    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
     rows = list(map(sparsifier.read_indices, codes, repeat(dimension), masks))
     for indices in rows:
