@@ -69,8 +69,9 @@ def test_every_built_in_component_checks_its_ranges() -> None:
     assert ranged
     for cls, name in ranged:
         required = {each.name: 3 for each in fields(cls) if each.default is MISSING}
+        is_valid = next(predicate for key, predicate, _ in _ranges(cls) if key == name)
         with raises("invalid-value", name):
-            cls(**required | {name: nan})
+            cls(**required | {name: "own.py:function" if is_valid(nan) else nan})
 
 
 def runs_the_checks(cls: type, bases: tuple[type, ...]) -> bool:
