@@ -4,6 +4,8 @@ import argparse
 import logging
 import sys
 from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
 
 import comlad
 from comlad.config import OptionParser
@@ -12,7 +14,7 @@ from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import configure_grpc
 from comlad.process.portability import escape_unencodable_output
 from comlad.process.signals import exit_in_time
-from comlad_lab.commands import COMMANDS
+from comlad_lab.commands import COMMANDS, Command, require_packages
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +29,7 @@ def main(arguments: list[str] | None = None) -> None:
     keep_freed_memory()
     try:
         with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
-            options.pop("command").run(options)
+            _call(options.pop("command"), options)
     except KeyboardInterrupt:
         print("comlad: interrupted; the results so far are kept", file=sys.stderr)
         sys.exit(130)
@@ -40,6 +42,15 @@ def main(arguments: list[str] | None = None) -> None:
         print(f"comlad: {reason}", file=sys.stderr)
         status = getattr(error, "status", 1) if isinstance(error, ComladError) else 1
         sys.exit(2 if isinstance(error, ConfigError) else status)
+
+
+def _call(command: Command, options: dict[str, Any]) -> None:
+    require_packages(*command.packages)
+    if "set" in options:
+        options["assignments"] = options.pop("set")
+    output = resolve_name(command.function)(**options)
+    for line in [output] if isinstance(output, str) else output or ():
+        print(line, flush=True)
 
 
 def completion_script(shell: str) -> str:
@@ -67,8 +78,12 @@ def _parser() -> argparse.ArgumentParser:
         help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
-    for command in COMMANDS:
-        command.add_to(commands.add_parser)
+    for each in COMMANDS:
+        own = commands.add_parser(each.name, help=each.summary, description=each.description)
+        own.settings = each.settings
+        own.set_defaults(command=each)
+        for add in each.options:
+            add(own)
     return parser
 
 

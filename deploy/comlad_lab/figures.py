@@ -25,30 +25,9 @@ LAYERS = {
     "link": ("link: packet headers", "#6E6E6E"),
 }
 
-_STYLE: Any = {  # matplotlib's own type lists every key
-    "axes.axisbelow": True,
-    "axes.edgecolor": "#8C8C8C",
-    "axes.grid": True,
-    "axes.labelcolor": "#333333",
-    "axes.spines.right": False,
-    "axes.spines.top": False,
-    "axes.titlecolor": "#333333",
-    "axes.titlelocation": "left",
-    "axes.titlesize": 10,
-    "figure.dpi": 200,
-    "font.family": "DejaVu Sans",  # bundled with matplotlib, so figures look the same everywhere
-    "font.size": 9.5,
-    "grid.color": "#E8E8E8",
-    "grid.linewidth": 0.8,
-    "legend.frameon": False,
-    "lines.linewidth": 1.3,
-    "lines.solid_capstyle": "round",
-    "pdf.fonttype": 42,  # TrueType; publishers reject the default, Type 3
-    "text.parse_math": False,  # names may contain "$"
-    "xtick.color": "#555555",
-    "ytick.color": "#555555",
-    "xtick.minor.visible": False,
-}
+_STYLE: Any = matplotlib.rc_params_from_file(
+    Path(__file__).with_name("figures.mplstyle"), use_default_template=False
+)
 
 # The line width (in characters) and line height of a curve's label.
 _LABEL_WIDTH = 24

@@ -6,6 +6,8 @@ import math
 import re
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
+from pathlib import Path
+from string import Template
 from types import NoneType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
@@ -22,61 +24,9 @@ from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
 from comlad_lab.tables import Table
 
-REGISTRIES: dict[str, Registry[Any]] = {
-    registry.family: registry
-    for registry in (
-        PROBLEMS,
-        CODINGS,
-        ESTIMATORS,
-        COMPRESSORS,
-        ATTACKS,
-        PREAGGREGATORS,
-        AGGREGATORS,
-        STEPS,
-        PRESETS,
-    )
-}
-
-_HEAD = """# Algorithms
-
-This page describes every built-in component: what it computes, its parameters and its source. It is
-generated from the docstrings by `comlad list --markdown`. `comlad list` prints a short version that
-also includes the components of other installed packages.
-
-An experiment file selects a component with `kind`. The other keys of the table are its parameters:
-
-```toml
-[aggregator]
-kind = "trimmed-mean"
-trim = 0.1
-before = [{ kind = "nnm" }]
-```
-
-`kind` can also name a custom class in a Python file next to the experiment file:
-`kind = "./my_attack.py:Mirror"`.
-
-Notation: there are N (or n) devices, of which H are honest. f is the number of Byzantine devices
-that an aggregator expects, Q the number of model parameters, d the load, x the model, g a gradient
-or coded vector, and C a compressor.
-"""
-
-_FAMILY_TEXTS = {
-    "problems": "The data, its partition into N subsets, and the loss f_k of each subset.",
-    "codings": "A coding assigns subsets to devices, combines their gradients on each device, and "
-    "may decode them on the server.",
-    "estimators": "An estimator turns a device's coded gradients into the update that is "
-    "compressed. It may keep state across rounds.",
-    "compressors": "A compressor defines C(·) and the payload on the wire. Two `[[compressor]]` "
-    "tables form a chain: the second compresses the values that the first one keeps.",
-    "attacks": "An attack replaces the honest update of a Byzantine device.",
-    "preaggregators": "Pre-aggregators transform the updates before aggregation. List any number "
-    "of them, in any order, in `[aggregator] before`.",
-    "aggregators": "An aggregator combines the updates. An update with a non-finite value is "
-    "dropped first, and the aggregator then expects one fewer Byzantine device.",
-    "steps": "The server optimizer, which applies the aggregate to the model.",
-    "presets": "The top-level key `preset` fills in several tables at once. See "
-    "[Compression](../concepts/compression.md#presets).",
-}
+_ON_DEVICES = PROBLEMS, CODINGS, ESTIMATORS, COMPRESSORS, ATTACKS
+_ON_SERVER = PREAGGREGATORS, AGGREGATORS, STEPS
+REGISTRIES: dict[str, Registry[Any]] = {x.family: x for x in (*_ON_DEVICES, *_ON_SERVER, PRESETS)}
 
 _ARGUMENTS = "\n\nArgs:\n"
 
@@ -114,13 +64,12 @@ def list_components(family: str | None, *, as_json: bool, markdown: bool) -> Non
 
 def algorithms_page() -> str:
     """The text of docs/reference/algorithms.md, which covers the built-in components."""
-    sections = [_HEAD]
-    for family, registry in REGISTRIES.items():
-        sections.append(f"## {family.capitalize()}\n\n{_FAMILY_TEXTS[family]}\n")
-        if overview := _OVERVIEWS.get(family):
-            sections.append(overview(registry))
-        sections += [_section(kind, registry.builtin[kind]) for kind in sorted(registry.builtin)]
-    return "\n".join(sections)
+    sections = {
+        family: "\n\n".join(_section(registry, kind) for kind in sorted(registry.builtin))
+        for family, registry in REGISTRIES.items()
+    }
+    page = Template(Path(__file__).with_name("algorithms.md.in").read_text("utf-8"))
+    return page.substitute(sections, kappa_table=_kappa_table(), error_table=_error_table())
 
 
 def parameter_meanings(component: type[Any]) -> dict[str, str]:
@@ -179,25 +128,21 @@ def _type_name(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", "")
 
 
-def _section(kind: str, component: type[Any]) -> str:
+def _section(registry: Registry[Any], kind: str) -> str:
+    component = registry.builtin[kind]
     text, *_ = (inspect.getdoc(component) or "").partition(_ARGUMENTS)
-    lines = [f"### {kind}", "", _escape(text), ""]
+    lines = [f"### {kind}", "", _escape(text)]
     if meanings := parameter_meanings(component):
-        lines += ["| parameter | type | default | |", "|---|---|---|---|"]
-        for field in fields(component):
-            cells = (
-                f"`{field.name}`",
-                _plain_type_name(get_type_hints(component)[field.name]),
-                "required" if field.default is MISSING else f"`{json.dumps(field.default)}`",
-                meanings.get(field.name, ""),
-            )
-            lines.append("| " + " | ".join(_escape(cell) for cell in cells) + " |")
-        lines.append("")
+        lines += ["", "| parameter | type | default | |", "|---|---|---|---|"]
+        for name, each in _describe(registry, kind)["parameters"].items():
+            default = "required" if each["required"] else f"`{json.dumps(each['default'])}`"
+            cells = f"`{name}`", _in_words(each["type"]), default, meanings.get(name, "")
+            lines.append(f"| {' | '.join(map(_escape, cells))} |")
     return "\n".join(lines)
 
 
-def _plain_type_name(hint: Any) -> str:
-    name = re.sub(r"Literal\[(.*?)\]", lambda m: m[1].replace(", ", " or "), _type_name(hint))
+def _in_words(type_name: str) -> str:
+    name = re.sub(r"Literal\[(.*?)\]", lambda m: m[1].replace(", ", " or "), type_name)
     name = re.sub(r"tuple\[([^]]+), \.\.\.\]", r"list of \1", name)
     return name.replace(" | ", " or ").replace(" or None", "").replace("'", '"')
 
@@ -207,42 +152,28 @@ def _escape(text: str) -> str:
     return text.replace("|", r"\|").replace("<", r"\<")
 
 
-def _kappa_table(registry: Registry[Any]) -> str:
+def _kappa_table() -> str:
     """The robustness coefficient κ of every aggregator for which one is proven."""
     settings, rows = [(100, 20), (100, 30), (20, 4)], []
-    for kind in sorted(registry.builtin):
-        if any(field.default is MISSING for field in fields(registry.builtin[kind])):
+    for kind in sorted(AGGREGATORS.builtin):
+        if any(field.default is MISSING for field in fields(AGGREGATORS.builtin[kind])):
             continue
-        if isinstance(aggregator := registry.read({"kind": kind}), RobustAggregator):
+        if isinstance(aggregator := AGGREGATORS.read({"kind": kind}), RobustAggregator):
             kappas = [aggregator.kappa(n, f) for n, f in settings]
             if any(map(math.isfinite, kappas)):
                 rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
-    table = Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows)
-    return (
-        "An aggregator A is (f, κ)-robust if ‖A − mean‖² ≤ κ · (mean of ‖vector − mean‖²) for "
-        "every subset of n − f vectors (LAD, Definition 1). The proven values of κ are:\n\n"
-        f"{table.to_markdown()}\n"
-    )
+    return Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows).to_markdown()
 
 
-def _error_table(registry: Registry[Any]) -> str:
+def _error_table() -> str:
     """The error bounds δ and α and the payload size of each compressor."""
-    dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []
-    for kind in sorted(registry.builtin):
-        names = {field.name for field in fields(registry.builtin[kind])}
+    dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []  # as the page states
+    for kind in sorted(COMPRESSORS.builtin):
+        names = {field.name for field in fields(COMPRESSORS.builtin[kind])}
         table = {key: value for key, value in parameters.items() if key in names}
-        compressor = registry.read({"kind": kind, **table})
+        compressor = COMPRESSORS.read({"kind": kind, **table})
         if isinstance(compressor, HasErrorBounds):
             bounds = compressor.delta, compressor.alpha, compressor.payload_bits
             numbers = [bound(dimension) for bound in bounds]
             rows.append([kind, *("–" if x is None else f"{x:.4g}" for x in numbers)])
-    return (
-        "An unbiased compressor satisfies E‖C(g) − g‖² ≤ δ‖g‖², and a contractive one satisfies "
-        "E‖C(g) − g‖² ≤ (1 − α)‖g‖². The table shows δ, α and the bits per vector for "
-        f"Q = {dimension}, with `keep = 30`, `levels = 4` and otherwise default parameters. "
-        "Indices are counted at their entropy."
-        f"\n\n{Table(['compressor', 'δ', 'α', 'bits'], rows).to_markdown()}\n"
-    )
-
-
-_OVERVIEWS = {"aggregators": _kappa_table, "compressors": _error_table}
+    return Table(["compressor", "δ", "α", "bits"], rows).to_markdown()

@@ -4,7 +4,7 @@ import json
 import logging
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
@@ -34,7 +34,12 @@ from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
 from comlad_lab.view.track import Kind, check_installed, tracked
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
-from comlad_server.checkpoints import Checkpoints, find_checkpoint, with_checkpoint_scales
+from comlad_server.checkpoints import (
+    Checkpoint,
+    Checkpoints,
+    find_checkpoint,
+    with_checkpoint_scales,
+)
 from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, default_directory, finished_summary
 from comlad_server.result_files import Results
@@ -47,71 +52,72 @@ _DASHBOARD_ADDRESS = "127.0.0.1:0"
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointOptions:
-    """The checkpoint options of `comlad run`. With `every = 0`, no checkpoints are written."""
+class RunSettings:
+    """How an experiment is run; most fields are options of `comlad run`.
 
+    Args:
+        checkpoint_every: With 0, no checkpoints are written.
+        dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
+        strict: End the run if the training script of any device fails.
+        participation: The missing and rejected replies of a recorded run, for an in-process replay.
+    """
+
+    engine: Engine = "inprocess"
+    per_process: int = 1
+    checkpoint_every: int = 0
     resume: bool = False
     resume_from: Path | None = None
-    every: int = 50
-
-
-NO_CHECKPOINTS = CheckpointOptions(every=0)
+    overwrite: bool = False
+    keys: Path | None = None
+    dashboard: bool = False
+    strict: bool = False
+    participation: Sequence[Participation] | None = None
 
 
 def run_file(
     path: Path,
     *,
-    engine: Engine,
-    per_process: int,
     assignments: Sequence[str],
     data: str | None,
     report: bool,
     out: Path | None,
     as_json: bool,
     replay: Path | None,
-    resume: bool,
-    resume_from: Path | None,
-    checkpoint_every: int,
     track: Kind | None,
-    in_browser: bool,
-    overwrite: bool,
-    keys: Path | None,
+    **options: Any,
 ) -> None:
-    """Run an experiment file and print its summary."""
-    require(per_process >= 1, "--per-process", per_process, "must be at least 1")
-    require(checkpoint_every >= 1, "--checkpoint-every", checkpoint_every, "must be at least 1")
-    resume = resume or resume_from is not None
+    """Run an experiment file and print its summary; `options` are fields of `RunSettings`."""
+    for name in ("per_process", "checkpoint_every"):
+        key = f"--{name.replace('_', '-')}"
+        require(options[name] >= 1, key, options[name], "must be at least 1")
+    options["resume"] |= options["resume_from"] is not None
+    settings = RunSettings(**options)
+    for key, is_conflict, required in (
+        ("--replay", replay and settings.engine != "inprocess", "--engine inprocess"),
+        ("--report", report and data is None, "--data"),
+        ("--keys", settings.keys and settings.engine != "processes", "--engine processes"),
+    ):
+        if is_conflict:
+            raise ConfigError(f"{key} requires {required}", key=key, code="conflict")
     if track is not None:
         check_installed(track, "--track")
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    directory = out or default_directory(experiment.name, resume=resume, overwrite=overwrite)
-    if resume:
-        prepared = with_checkpoint_scales(directory, prepared, resume_from)
-    recorded = undecoded = None
+    name, rounds = experiment.name, experiment.rounds
+    out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
+    undecoded = None
     if replay is not None:
-        if engine != "inprocess":
-            message = "--replay requires --engine inprocess"
-            raise ConfigError(message, key="--replay", code="conflict")
         with error_context("--replay"):
-            recorded = participation_in(replay, experiment.devices.count, experiment.rounds)
-        undecoded = undecoded_in(replay, experiment.rounds)
-    if report and data is None:
-        message = "--report requires --data"
-        raise ConfigError(message, key="--report", code="conflict")
-    if keys is not None and engine != "processes":
-        raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")
-    if data is not None and recorded is not None:
-        prepared = with_recorded_data(prepared, data, recorded)
-    elif data is not None:
-        prepared = with_local_data(prepared, data, report=report)
-    check_and_warn(prepared, is_replay=recorded is not None)
+            recorded = participation_in(replay, experiment.devices.count, rounds)
+        settings = replace(settings, participation=recorded)
+        undecoded = undecoded_in(replay, rounds)
+    prepared = ready_to_run(prepared, out, settings, data, report=report)
     if not as_json:
         _print_setup(prepared)
-    with tracked(track, directory, hidden=as_json) as start_tracker:
+    with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-        with progress(experiment.name, experiment.rounds, as_json, is_slow) as show:
+        with progress(name, rounds, as_json, is_slow) as show:
 
             def watch(event: dict[str, Any]) -> None:
                 start_tracker()
@@ -121,24 +127,31 @@ def run_file(
                     open_browser(event["url"])
                 show(event)
 
-            summary = run_prepared(
-                prepared,
-                directory,
-                engine,
-                per_process,
-                watch,
-                participation=recorded,
-                checkpoint_options=CheckpointOptions(resume, resume_from, checkpoint_every),
-                dashboard=in_browser,
-                overwrite=overwrite,
-                keys=keys,
-            )
+            summary = run_prepared(prepared, out, settings, watch)
         if undecoded is not None:
-            replayed = undecoded_in(directory / "rounds.jsonl", experiment.rounds)
+            replayed = undecoded_in(out / "rounds.jsonl", rounds)
             if difference := describe_decoding(undecoded, replayed):
                 logger.warning("%s", difference)
-        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, directory))
+        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
     check_steps(summary)
+
+
+def ready_to_run(
+    prepared: Prepared, directory: Path, settings: RunSettings, data: str | None, *, report: bool
+) -> Prepared:
+    """Load the checkpoint's scales and the devices' data, check the run, and log its warnings."""
+    recorded = settings.participation
+    if settings.resume:
+        prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
+    if data is not None and recorded is not None:
+        prepared = with_recorded_data(prepared, data, recorded)
+    elif data is not None:
+        prepared = with_local_data(prepared, data, report=report)
+    prepared.check_device_data()
+    weights = prepared.check_weights() if recorded is None else []  # a replay has recorded weights
+    for warning in (*run_warnings(prepared), *weights):
+        logger.warning("%s", warning)
+    return prepared
 
 
 def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
@@ -147,104 +160,90 @@ def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
     return with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
 
 
-def check_and_warn(prepared: Prepared, *, is_replay: bool = False) -> None:
-    """Raise ConfigError if the run cannot start on this machine, and log its warnings."""
-    prepared.check_device_data()
-    weights = [] if is_replay else prepared.check_weights()  # a replay uses the recorded weights
-    for warning in (*run_warnings(prepared), *weights):
-        logger.warning("%s", warning)
-
-
 def run_prepared(
-    prepared: Prepared,
-    directory: Path,
-    engine: Engine,
-    per_process: int = 1,
-    watch: Watch = lambda _: None,
-    *,
-    participation: Sequence[Participation] | None = None,
-    checkpoint_options: CheckpointOptions = NO_CHECKPOINTS,
-    dashboard: bool = False,
-    overwrite: bool = False,
-    keys: Path | None = None,
-    strict: bool = False,
+    prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
 ) -> dict[str, Any]:
-    """Run an experiment, write its results to `directory`, and return its summary.
-
-    Args:
-        watch: Called with each event of the run.
-        participation: The missing and rejected replies of a recorded run, for an in-process replay.
-        dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
-        keys: The directory of `comlad keys`; enables mutual TLS between the processes.
-        strict: End the run if the training script of any device fails.
-    """
-    if dashboard:
+    """Run an experiment, write its results, and return its summary; `watch` receives its events."""
+    if settings.dashboard:
         Dashboard.check_platform()  # before anything is written
-    resume, resume_from, every = astuple(checkpoint_options)
+    resume, resume_from = settings.resume, settings.resume_from
     if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
         logger.warning("the run in %s has already finished; keeping its results", directory)
         return summary
     resumed = find_checkpoint(directory, prepared, resume_from) if resume else None
-    if not overwrite:
+    if not settings.overwrite:
         check_no_results(directory, resumed, resume=resume)
-    if engine == "processes":
-        del resumed  # the server reads the checkpoint itself
-        options = [f"--checkpoint-every={every}"]
-        options += ["--resume"] * resume + ["--overwrite"] * overwrite
-        options += [f"--resume-from={resume_from}"] if resume_from else []
-        # A server on emulated links cannot be reached, so this process serves its dashboard.
-        is_emulated, pages = prepared.experiment.network is not None, ExitStack()
-        options += [f"--page={_DASHBOARD_ADDRESS}"] if dashboard and not is_emulated else []
-        state = directory.absolute() / DEVICE_STATES if every else None
+    if settings.engine == "inprocess":
+        return _run_simulated(prepared, directory, settings, watch, resumed)
+    del resumed  # the server reads the checkpoint itself
+    return _run_networked(prepared, directory, settings, watch)
 
-        def observe(event: dict[str, Any]) -> None:
-            if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
-                _warn_of_lost_states(prepared, event["round"])
-            watch(event)
-            if event["event"] == "listening" and dashboard and is_emulated:
-                _serve_dashboard(pages, directory, watch)
 
-        work = run_processes(
-            prepared,
-            directory,
-            per_process,
-            observe,
-            server_options=options,
-            state=state,
-            keys=keys,
-            strict=strict,
-        )
-        with pages:
-            summary = run_until_signal(work)
-        _drop_large_states(prepared, directory, summary)
-        return summary
+def _run_networked(
+    prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch
+) -> dict[str, Any]:
+    options = [f"--checkpoint-every={settings.checkpoint_every}"]
+    options += ["--resume"] * settings.resume + ["--overwrite"] * settings.overwrite
+    options += [f"--resume-from={settings.resume_from}"] if settings.resume_from else []
+    # A server on emulated links cannot be reached, so this process serves its dashboard.
+    is_emulated, pages = prepared.experiment.network is not None, ExitStack()
+    options += [f"--page={_DASHBOARD_ADDRESS}"] if settings.dashboard and not is_emulated else []
+
+    def observe(event: dict[str, Any]) -> None:
+        if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
+            _warn_of_lost_states(prepared, event["round"])
+        watch(event)
+        if event["event"] == "listening" and settings.dashboard and is_emulated:
+            _serve_dashboard(pages, directory, watch)
+
+    work = run_processes(
+        prepared,
+        directory,
+        settings.per_process,
+        observe,
+        server_options=options,
+        state=directory.absolute() / DEVICE_STATES if settings.checkpoint_every else None,
+        keys=settings.keys,
+        strict=settings.strict,
+    )
+    with pages:
+        summary = run_until_signal(work)
+    _drop_large_states(prepared, directory, summary)
+    return summary
+
+
+def _run_simulated(
+    prepared: Prepared, out: Path, settings: RunSettings, watch: Watch, resumed: Checkpoint | None
+) -> dict[str, Any]:
+    experiment, every = prepared.experiment, settings.checkpoint_every
     prepared.device_group()  # rejects `[attack] command` before anything is written
-    if prepared.fleet is not None and participation is None:
-        prepared.fleet.network.links(prepared.experiment.devices.count)  # checks the traces
-    for warning in prepared.experiment.simulation_warnings() if participation is None else ():
-        logger.warning("%s", warning)
-    checkpoints = Checkpoints(directory, prepared, every) if every else None
+    if settings.participation is None:
+        if prepared.fleet is not None:
+            prepared.fleet.network.links(experiment.devices.count)  # checks the traces
+        for warning in experiment.simulation_warnings():
+            logger.warning("%s", warning)
+    checkpoints = Checkpoints(out, prepared, every) if every else None
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
-        ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
+        ExitStack() as pages,  # exits last, when signals are no longer deferred
         defer_interrupts() as check_signals,
-        running_scripts(prepared, check_signals, strict=strict),
-        Results(directory, prepared.experiment, resumed, resume, overwrite=overwrite) as results,
+        running_scripts(prepared, check_signals, strict=settings.strict),
+        Results(out, experiment, resumed, settings.resume, overwrite=settings.overwrite) as results,
     ):
-        if dashboard:
-            _serve_dashboard(dashboard_stack, directory, watch)
+        if settings.dashboard:
+            _serve_dashboard(pages, out, watch)
         summary = run_inprocess(
             prepared,
             results,
-            per_process,
+            settings.per_process,
             watch,
-            participation=participation,
+            participation=settings.participation,
             checkpoints=checkpoints,
             resumed=resumed,
             before_round=check_signals,
         )
-        _drop_large_states(prepared, directory, summary)
+        _drop_large_states(prepared, out, summary)
         return summary
 
 

@@ -20,7 +20,7 @@ from parity import compare_engines, run_simulated
 from samples import exchanging
 
 from comlad.experiment import prepare, read_experiment
-from comlad_lab.run import CheckpointOptions, run_prepared
+from comlad_lab.run import RunSettings, run_prepared
 from comlad_server.checkpoints import find_checkpoint
 
 pytestmark = pytest.mark.integration
@@ -97,9 +97,7 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
     monkeypatch.setattr("comlad_lab.inprocess._LARGE_STATES_BYTES", 0)
     prepared = prepare(read_experiment(exchanging()))
 
-    run_prepared(
-        prepared, tmp_path, engine, 5, lambda _: None, checkpoint_options=CheckpointOptions()
-    )
+    run_prepared(prepared, tmp_path, RunSettings(engine, 5, checkpoint_every=50))
 
     checkpoint = find_checkpoint(tmp_path, prepared)
     assert checkpoint is not None

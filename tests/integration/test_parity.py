@@ -15,7 +15,7 @@ from loopback import loopback_server
 from parity import assert_same_run, compare_engines, run_simulated
 
 from comlad.experiment import Prepared, prepare, read_experiment, read_experiment_file
-from comlad_lab.run import run_prepared
+from comlad_lab.run import RunSettings, run_prepared
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +25,7 @@ def prepared(tables: dict[str, Any]) -> Prepared:
 
 
 def run_as_processes(experiment: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
-    return run_prepared(experiment, out, "processes", per_process, lambda _: None)
+    return run_prepared(experiment, out, RunSettings("processes", per_process))
 
 
 FIGURE_6: dict[str, Any] = {

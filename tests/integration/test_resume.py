@@ -30,7 +30,7 @@ from loopback import loopback_server
 from comlad.config import write_ids
 from comlad.engine import process_groups
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_lab.run import CheckpointOptions, Engine, run_prepared
+from comlad_lab.run import Engine, RunSettings, run_prepared
 
 pytestmark = pytest.mark.integration
 
@@ -56,8 +56,7 @@ def run(
     experiment: Prepared, out: Path, engine: Engine = "inprocess", resume: bool = False
 ) -> dict[str, Any]:
     """Run an experiment with a checkpoint every 5 rounds; its summary."""
-    options = CheckpointOptions(resume, every=5)
-    return run_prepared(experiment, out, engine, 9, lambda _: None, checkpoint_options=options)
+    return run_prepared(experiment, out, RunSettings(engine, 9, checkpoint_every=5, resume=resume))
 
 
 def run_with_restarts(

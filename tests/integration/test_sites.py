@@ -20,7 +20,7 @@ from comlad_device import _datasets, _rpc
 from comlad_device._client import Client
 from comlad_device._final_model import FinalModel
 from comlad_lab.cli import main
-from comlad_lab.run import run_prepared, with_local_data
+from comlad_lab.run import RunSettings, run_prepared, with_local_data
 
 pytestmark = pytest.mark.integration
 
@@ -68,7 +68,7 @@ def test_both_engines_and_a_replay_stop_early_alike(
     file = write_experiment_file(tmp_path, tables(data, evaluation=evaluation))
 
     networked = run_on_loopback(prepared, out, per_process=2)
-    local = run_prepared(prepared, tmp_path / "local", "inprocess", 2)
+    local = run_prepared(prepared, tmp_path / "local", RunSettings("inprocess", 2))
     replay = "--replay", str(out / "rounds.jsonl"), "--out", str(tmp_path / "replay"), "--json"
     main(["run", str(file), "--engine", "inprocess", "--data", data, *replay])
     replayed = json.loads(capsys.readouterr().out)

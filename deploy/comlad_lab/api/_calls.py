@@ -22,18 +22,10 @@ from comlad.process.threads import restoring_torch_threads
 from comlad.runs import check_steps, metrics_from_json
 from comlad_lab.api._finished import FinishedRun, FinishedStudy
 from comlad_lab.api._plain_tables import assignments, plain
-from comlad_lab.commands import require_packages
+from comlad_lab.commands import STUDY_PACKAGES, require_packages
 from comlad_lab.histogram import count_classes
 from comlad_lab.progress import progress as shown_progress
-from comlad_lab.run import (
-    NO_CHECKPOINTS,
-    CheckpointOptions,
-    Engine,
-    check_and_warn,
-    run_prepared,
-    with_local_data,
-)
-from comlad_server.checkpoints import with_checkpoint_scales
+from comlad_lab.run import Engine, RunSettings, ready_to_run, run_prepared
 
 logger = logging.getLogger(__name__)
 
@@ -103,11 +95,9 @@ def run(
         prepared = prepare(read_experiment(tables, Path.cwd()))
     else:
         prepared = prepare(read_experiment_file(Path(experiment), changed))
-    if resume and out is not None:
-        prepared = with_checkpoint_scales(Path(out), prepared, None)
-    if data is not None:
-        prepared = with_local_data(prepared, data, report=report)
-    check_and_warn(prepared)
+    every = 0 if out is None else 50  # as in `comlad run`
+    settings = RunSettings(engine, checkpoint_every=every, resume=resume, overwrite=overwrite)
+    prepared = ready_to_run(prepared, Path(out or ""), settings, data, report=report)
     for line in describe_filled_in(prepared.experiment) if progress else ():
         print(line, file=sys.stderr)
     with (
@@ -121,10 +111,7 @@ def run(
                 on_round(event["round"] + 1, metrics)
 
         directory = Path(scratch if out is None else out)
-        options = NO_CHECKPOINTS if out is None else CheckpointOptions(resume=resume)
-        run_prepared(
-            prepared, directory, engine, 1, watch, checkpoint_options=options, overwrite=overwrite
-        )
+        run_prepared(prepared, directory, settings, watch)
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
     check_steps(finished.summary)
@@ -162,7 +149,7 @@ def study(
         ConfigError: The study or an argument is invalid, or the `lab` extra is not installed.
         RoundError: Every run failed.
     """
-    require_packages("matplotlib", "rich", "scipy")
+    require_packages(*STUDY_PACKAGES)
     from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
     source = plain(study, False) if isinstance(study, Mapping) else find_study(Path(study))

@@ -13,7 +13,7 @@ from run_events import experiment_of
 from run_files import RunFiles
 
 from comlad.experiment import prepare
-from comlad_lab.run import run_prepared
+from comlad_lab.run import RunSettings, run_prepared
 from comlad_server.dashboard import _views
 from comlad_server.dashboard._views import Views
 
@@ -35,7 +35,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root, outside = tmp_path_factory.mktemp("runs"), tmp_path_factory.mktemp("outside")
     prepared = prepare(experiment_of(2, rounds=3))
     for directory in (root / "a", root / "b", root / "study" / "c", outside / "secret"):
-        run_prepared(prepared, directory, "inprocess", 1, lambda _: None)
+        run_prepared(prepared, directory, RunSettings())
     (root / "link").symlink_to(outside / "secret")
     return root
 
