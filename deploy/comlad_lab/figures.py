@@ -25,6 +25,17 @@ LAYERS = {
     "link": ("link: packet headers", "#6E6E6E"),
 }
 
+# The color of each part of a round.
+ROUND_PARTS = {
+    "download": "#0072B2",
+    "computation": "#009E73",
+    "upload": "#D55E00",
+    "latency": "#CC79A7",
+    "stalls": "#E69F00",
+    "server": "#333333",
+    "other": "#BBBBBB",
+}
+
 _STYLE: Any = matplotlib.rc_params_from_file(
     Path(__file__).with_name("figures.mplstyle"), use_default_template=False
 )

@@ -81,11 +81,8 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
         lines.append(f"  loss      {initial} -> {end}{when}{more}")
     elif not summary.get("initial"):
         lines.append("  loss      not measured: the server has no test samples")
-    metrics = summary.get("metrics", {}) | {
-        "accuracy": summary.get("accuracy"),
-        "held_out_loss": None,
-    }
-    lines += describe_scores(metrics, summary.get("recall", {}))
+    metrics = summary.get("metrics", {}) | {"accuracy": summary.get("accuracy")}
+    lines += describe_scores(metrics | {"held_out_loss": None}, summary.get("recall", {}))
     if isinstance(limit := summary["experiment"]["evaluation"]["samples"], int):
         lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
     for key, describe in _SECTIONS.items():

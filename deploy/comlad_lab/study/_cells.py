@@ -1,4 +1,4 @@
-"""The cells of a results table: means over seeds, their errors, and the best of each column."""
+"""The cells of a results table: means over seeds, their errors, formats, and the best ones."""
 
 import math
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, require
-from comlad.runs import SITE_PREFIX
+from comlad.runs import BYTE_UNITS, SITE_PREFIX
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import RunResult, measure
@@ -19,6 +19,8 @@ _SIGNIFICANCE = 0.05
 # With fewer seeds, the test cannot distinguish even accuracies of 0.5 and 0.8.
 TESTED_SEEDS = 5
 ACCURACIES = ("accuracy", "balanced_accuracy")
+# A column's smallest mean gets 3 to 5 significant digits, or 4 if there is only one seed.
+_FEWEST, _MOST, _WITHOUT_ERROR = 3, 5, 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,27 @@ class Cell:
     def error(self) -> float:
         """The standard error of the mean; NaN for a single seed."""
         return self.deviation / math.sqrt(len(self.values))
+
+
+@dataclass(frozen=True, slots=True)
+class NumberFormat:
+    """The format of a mean and its error; both are multiplied by `scale` (100 for percent)."""
+
+    decimals: int
+    scale: float = 1.0
+    unit: str = ""
+    has_exponent: bool = False
+
+    def __call__(self, mean: float, error: float = math.nan) -> str:
+        """Format "mean ± error"; omit a non-finite error, and show a non-finite mean as a dash."""
+        if not math.isfinite(mean):
+            return "–"
+        numbers = [self.scale * x for x in (mean, error) if math.isfinite(x)]
+        exponent = _exponent(max(map(abs, numbers))) if self.has_exponent else 0
+        text = " ± ".join(f"{x / 10.0**exponent:.{self.decimals}f}" for x in numbers)
+        if self.has_exponent:
+            text = f"({text})e{exponent}" if len(numbers) > 1 else f"{text}e{exponent}"
+        return text + self.unit
 
 
 class Cells:
@@ -95,9 +118,25 @@ class Cells:
     def error(self, cell: Cell) -> float:
         return cell.deviation if self.options.error == "standard deviation" else cell.error
 
-    def is_bytes(self, column: str) -> bool:
-        is_target = self.at in ("bytes", "traffic") and self.target is not None
-        return is_target or self.value_of(column) == "uplink_bytes"
+    def format(self, column: str, numbers: Sequence[tuple[float, float]] = ()) -> NumberFormat:
+        """A common precision and unit for (mean, error) pairs, by default those of the column."""
+        own = (row[column] for row in self.table.values())
+        numbers = numbers or [(cell.mean, self.error(cell)) for cell in own]
+        numbers = [(abs(mean), error) for mean, error in numbers if math.isfinite(mean) and mean]
+        value = self.value_of(column)
+        if value == "uplink_bytes" or (self.at in ("bytes", "traffic") and self.target is not None):
+            smallest = min((mean for mean, _ in numbers), default=1.0)
+            unit = [name for name, size in BYTE_UNITS.items() if size <= max(smallest, 1)][-1]
+            decimals = 0 if unit == "B" else max(2 - _exponent(smallest / BYTE_UNITS[unit]), 0)
+            found = NumberFormat(decimals, 1 / BYTE_UNITS[unit], f" {unit}")
+        elif self.is_percent(value):
+            found = NumberFormat(1, scale=100)
+        elif value in ACCURACIES and self.target is None:
+            found = NumberFormat(3)
+        else:
+            found = _fitted(numbers)
+        digits = self.options.digits
+        return found if digits is None else replace(found, decimals=digits)
 
     def is_percent(self, value: str) -> bool:
         is_fraction = len(self.values) == 1 or value.removeprefix(SITE_PREFIX) in ACCURACIES
@@ -190,3 +229,24 @@ def differ(a: Cell, b: Cell) -> bool:
     from scipy.stats import ttest_1samp  # the import takes half a second
 
     return bool(ttest_1samp(differences, 0).pvalue < _SIGNIFICANCE)
+
+
+def _fitted(numbers: Sequence[tuple[float, float]]) -> NumberFormat:
+    """A format with enough digits to show the first significant digit of each error."""
+    if all(mean % 1 == 0 and mean < 1e9 and not error > 0 for mean, error in numbers):
+        return NumberFormat(0)
+    exponents = [_exponent(mean) for mean, _ in numbers]
+    low, high = min(exponents), max(exponents)
+    has_exponent = low < -3 or high > 4 or high - low > 3
+    needed = [
+        1 + (_exponent(mean) if has_exponent else low) - _exponent(error)
+        for mean, error in numbers
+        if 1e-9 * mean < error < math.inf
+    ]
+    digits = min(max(_FEWEST, *needed), _MOST) if needed else _WITHOUT_ERROR
+    decimals = digits - 1 if has_exponent else max(digits - 1 - low, 0)
+    return NumberFormat(decimals, has_exponent=has_exponent)
+
+
+def _exponent(number: float) -> int:
+    return max(math.floor(math.log10(number)), -300) if number else 0

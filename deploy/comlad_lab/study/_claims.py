@@ -1,13 +1,4 @@
-"""Claims about the results of a study, evaluated on the mean over its seeds.
-
-The `claims` key of a study file names a Python file that defines a function `claims`:
-
-    from comlad_lab.study import Claim, Comparison
-
-    def claims(results):
-        loss = results.each("loss")
-        yield Claim("NNM lowers the loss", Comparison("NNM / none", loss["NNM"] / loss["none"]))
-"""
+"""Claims about the results of a study, evaluated on the mean over its seeds."""
 
 import math
 from dataclasses import dataclass
@@ -20,6 +11,7 @@ from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
 from comlad_lab.study._cells import Cell
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._run_result import with_nulls
 from comlad_lab.text import with_error
 
 # For a claim with more comparisons, only the decisive ones are shown.
@@ -67,29 +59,21 @@ class Claim:
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
         self.text, self.comparisons = text, comparisons
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimResult:
-    """An evaluated claim; `earlier` maps a number of rounds to whether the claim held then."""
-
-    claim: Claim
-    earlier: dict[int, bool]
+        self.earlier: dict[int, bool] = {}  # whether it held after each of `claims_after` rounds
 
     @property
     def holds(self) -> bool:
-        return all(comparison.holds for comparison in self.claim.comparisons)
+        return all(comparison.holds for comparison in self.comparisons)
 
     @property
     def is_clear(self) -> bool:
         """True if the result is more than two standard errors from the limit."""
-        distance = min(comparison.distance for comparison in self.claim.comparisons)
-        return abs(distance) > 2
+        return abs(min(comparison.distance for comparison in self.comparisons)) > 2
 
     @property
     def measured(self) -> str:
         """The comparisons as text; only the decisive ones if there are many."""
-        shown, more = self.claim.comparisons, ""
+        shown, more = self.comparisons, ""
         if len(shown) > _MAX_SHOWN:
             failing = [comparison for comparison in shown if not comparison.holds]
             closest = min(shown, key=lambda comparison: comparison.limit - comparison.mean)
@@ -100,41 +84,33 @@ class ClaimResult:
 
     @property
     def reasons(self) -> list[str]:
-        comparisons = self.claim.comparisons
-        return list(dict.fromkeys(c.reason for c in comparisons if not c.holds and c.reason))
+        return list(dict.fromkeys(c.reason for c in self.comparisons if not c.holds and c.reason))
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "claim": self.claim.text,
+            "claim": self.text,
             "holds": self.holds,
             "measured": self.measured,
             "is_clear": self.is_clear,
             "reasons": self.reasons,
             "earlier": {str(rounds): held for rounds, held in self.earlier.items()},
             "comparisons": [
-                {
-                    "what": comparison.what,
-                    "values": [v if math.isfinite(v) else None for v in comparison.values],
-                    "limit": comparison.limit,
-                }
-                for comparison in self.claim.comparisons
+                {"what": each.what, "values": with_nulls(each.values), "limit": each.limit}
+                for each in self.comparisons
             ],
         }
 
 
-def judge(results: StudyResults) -> list[ClaimResult]:
+def judge(results: StudyResults) -> list[Claim]:
     """Evaluate the claims of the study, if it has any."""
     if (function := results.study.claims) is None:
         return []
-    earlier = {
-        rounds: [ClaimResult(claim, {}).holds for claim in _claims(function, results.until(rounds))]
-        for rounds in results.study.claims_after
-        if rounds < results.rounds
-    }
-    return [
-        ClaimResult(claim, {rounds: held[index] for rounds, held in earlier.items()})
-        for index, claim in enumerate(_claims(function, results))
-    ]
+    claims = _claims(function, results)
+    for rounds in (rounds for rounds in results.study.claims_after if rounds < results.rounds):
+        earlier = _claims(function, results.until(rounds))
+        for index, claim in enumerate(claims):
+            claim.earlier[rounds] = earlier[index].holds
+    return claims
 
 
 def _claims(function: str, results: StudyResults) -> list[Claim]:

@@ -48,24 +48,14 @@ class Variant:
 
 @dataclass(frozen=True, kw_only=True)
 class _Settings:
-    """The top-level keys of a study file that `Study` keeps unchanged.
-
-    Args:
-        text: The introduction of the report, in Markdown.
-        curves: The metrics to plot (default: those in the tables).
-        histogram: Plot the class distribution of each device.
-        claims: The function that yields the claims, as "FILE.py:FUNCTION".
-        claims_after: Earlier rounds at which the claims are also evaluated.
-        data: The device data as in `comlad run --data`; "{seed}" is replaced by the seed.
-        report: As `comlad run --report`; it adds metrics such as "site_accuracy".
-    """
+    """The top-level keys that `Study` keeps unchanged; docs/guides/studies.md describes them."""
 
     title: str = ""
-    text: str = ""
+    text: str = ""  # the introduction of the report, in Markdown
     curves: tuple[str, ...] = ()
     pdf: bool = False
     histogram: bool = False
-    claims: str | None = None
+    claims: str | None = None  # "FILE.py:FUNCTION"
     claims_after: tuple[int, ...] = ()
     engine: Engine = "inprocess"
     data: str | None = None
@@ -258,8 +248,7 @@ def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any
     source = changes.pop("from", None)
     if source is None:
         return changes, directory
-    if not isinstance(source, str):
-        raise invalid(key, source, "must be a file path", code="wrong-type")
+    require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
     path = directory / source
     base = read_toml(path)
     require("from" not in base, key, source, "must be a file that does not use `from` itself")
@@ -277,16 +266,14 @@ def _table_options(table: Tables, directory: Path) -> TableOptions:
 
 
 def _table(tables: Tables, name: str) -> dict[str, Any]:
-    table = tables.get(name, {})
-    if not isinstance(table, dict):
-        raise invalid(name, table, "must be a table", code="wrong-type")
+    table: dict[str, Any] = tables.get(name, {})
+    require(isinstance(table, dict), name, table, "must be a table", code="wrong-type")
     return table
 
 
 def _labels(axis: str, labels: Any) -> Mapping[str, Tables]:
     """The overrides by label; `every = "attacks"` expands to one label per kind of attack."""
-    if not isinstance(labels, dict):
-        raise invalid(f"axis.{axis}", labels, "must be a table", code="wrong-type")
+    require(isinstance(labels, dict), f"axis.{axis}", labels, "must be a table", code="wrong-type")
     result: dict[str, Any] = {}
     if isinstance(family := labels.get("every"), str):
         families = [name for name in REGISTRIES if name != "preaggregators"]
@@ -317,8 +304,15 @@ def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
         old = result.get(key)
         if key == "preset" and isinstance(old, str):
             old = {"kind": old}
-        if isinstance(change, Mapping) and "kind" not in change and isinstance(old, Mapping):
-            result[key] = _changed(old, change)
-        else:
-            result[key] = change
+        merges = isinstance(change, Mapping) and "kind" not in change
+        result[key] = _changed(old, change) if merges and isinstance(old, Mapping) else change
     return result
+
+
+def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    """Flatten nested tables and lists into pairs such as ("step.learning_rate", 0.1)."""
+    if isinstance(value, Mapping | list):
+        for name, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from leaves(inner, f"{key}.{name}".lstrip("."))
+    else:
+        yield key, value

@@ -3,37 +3,25 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from comlad.config import is_reference, require
+from comlad.config import NonNegativeInt, PositiveInt, Validated, is_reference, require
 from comlad.errors import ConfigError
 
 Axis = Literal["rounds", "bytes", "traffic", "seconds"]
+Best = Literal["largest", "smallest"]
 
 
 @dataclass(frozen=True, slots=True)
 class TableOptions:
-    """A `[table]` of a study file.
+    """A `[table]` of a study file; docs/guides/studies.md describes its keys.
 
     Args:
-        value: A column of results.csv, or a function of a run as "./FILE.py:FUNCTION". A list
-            gives one column per value (default: accuracy if available, otherwise loss; and a second
-            table for attack_success_rate).
-        rows: The row axis (default: the first axis).
-        columns: The column axis (default: the second axis).
-        worst: An axis over which each cell takes the worst value, typically the attacks.
-        mean: An axis over which each cell takes the mean.
-        at: Compare the runs after the same number of "rounds", uplink "bytes", "seconds", or
-            "traffic": bytes in both directions, at the outermost layer that was counted.
-        target: Show the cost, in the unit of `at`, of reaching this value. "common" is the best
-            value that all runs reach.
-        relative_to: A label, such as a baseline method. `target` is then added to the value that
-            the run with this label and the same seed has in the last fifth of its rounds.
-        last: Average the value over this final fraction of the rounds, such as 0.2.
-        best: The direction of improvement (default: "largest" for accuracy, R² and saving).
-        form: "points" plots means and errors instead of curves (default: a table, plus a heat map
-            if there is a column axis).
-        error: The number after ±.
-        percent: Show the value in percent; if there are several, only the accuracy and the
-            attack success rate.
+        value: By default the accuracy or the loss, and a second table for attack_success_rate.
+        at: "traffic" counts both directions, at the outermost layer that was measured.
+        relative_to: `target` is added to the value that the run with this label and the same seed
+            has in the last fifth of its rounds.
+        best: By default "largest" for accuracy, R² and saving.
+        form: By default a table, plus a heat map if there is a column axis.
+        percent: With several values, this applies only to accuracies and the attack success rate.
         digits: The number of decimals (default: chosen from the errors).
     """
 
@@ -47,7 +35,7 @@ class TableOptions:
     target: float | Literal["common"] | None = None
     relative_to: str | None = None
     last: float = 0.0
-    best: Literal["largest", "smallest"] | None = None
+    best: Best | None = None
     form: Literal["table", "heat map", "points"] | None = None
     error: Literal["standard error", "standard deviation"] = "standard error"
     percent: bool = False
@@ -79,10 +67,8 @@ class Tuning:
     """The `[tune]` table: report each method with its best label on one axis.
 
     Args:
-        axis: The axis to tune, such as a list of learning rates.
         by: The objective: a final metric, or a function of a run as "./FILE.py:FUNCTION"
             (default: the first value of the first table).
-        best: The direction of improvement (default: as in a table).
         worst: Axes whose labels share one choice, scored by the worst label. The default is the
             attack axes, since a server does not know the attack, plus the first table's `worst`
             or `mean` axis. With [], every variant is tuned separately.
@@ -91,7 +77,7 @@ class Tuning:
 
     axis: str
     by: str | None = None
-    best: Literal["largest", "smallest"] | None = None
+    best: Best | None = None
     worst: str | tuple[str, ...] | None = None
     seeds: int | tuple[int, ...] | None = None
 
@@ -101,21 +87,15 @@ class Tuning:
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
+class Search(Validated):
     """The `[search]` table: report each method under the strongest attack that a search finds.
 
     Args:
         budget: Attacks to try per method, in addition to every attack with default parameters.
         seeds: The number of separate seeds on which the strongest attacks are compared.
-        by: The value that attacks try to make worse, as in `Tuning`.
-        best: The direction that is better for the server (default: as in a table).
     """
 
-    budget: int = 24
-    seeds: int = 3
+    budget: NonNegativeInt = 24
+    seeds: PositiveInt = 3
     by: str | None = None
-    best: Literal["largest", "smallest"] | None = None
-
-    def __post_init__(self) -> None:
-        require(self.budget >= 0, "budget", self.budget, "must be at least 0")
-        require(self.seeds >= 1, "seeds", self.seeds, "must be at least 1")
+    best: Best | None = None

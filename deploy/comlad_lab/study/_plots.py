@@ -1,6 +1,7 @@
-"""The figures of a study: training curves, heat maps, point plots, and traffic by layer."""
+"""The figures of a study: training curves, heat maps, point plots, traffic and round times."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from textwrap import fill
 
@@ -10,11 +11,18 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
 
-from comlad_lab.figures import COLORS, LAYERS, CurveEnd, StyledFigure, drawing, label_ends
+from comlad_lab.figures import (
+    COLORS,
+    LAYERS,
+    ROUND_PARTS,
+    CurveEnd,
+    StyledFigure,
+    drawing,
+    label_ends,
+)
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
-from comlad_lab.study._digits import column_format
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._result_tables import value_name
+from comlad_lab.study._result_tables import mean_parts, value_name
 from comlad_lab.study._run_result import RunResult
 
 # The number of distinct combinations of color and line style.
@@ -43,10 +51,9 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
     is_spread = bool(starts) and min(starts) > 0 and max(starts) > 1.001 * min(starts)
     if is_spread and metric not in (*ACCURACIES, "r2"):
         results, name = _relative(results, metric), f"{name} / initial {name}"
-    axes_names = list(results.study.axes)
     panels: dict[str, dict[str, Sequence[RunResult]]] = {}
     for labels, runs in results.runs.items():
-        chosen = dict(zip(axes_names, labels, strict=True))
+        chosen = dict(zip(results.study.axes, labels, strict=True))
         panel = "" if across is None else chosen.pop(across)
         panels.setdefault(panel, {})[", ".join(chosen.values())] = runs
     is_timed = any(run.is_simulated or run.round_seconds for run in results.finished)
@@ -75,10 +82,7 @@ def _relative(results: StudyResults, metric: str) -> StudyResults:
         values = [value / run.metrics[metric][0] for value in run.metrics[metric]]
         return replace(run, metrics={metric: values})
 
-    runs = {
-        labels: [divided(run) for run in _finished(own, metric)]
-        for labels, own in results.runs.items()
-    }
+    runs = {of: [*map(divided, _finished(own, metric))] for of, own in results.runs.items()}
     return StudyResults(results.study, runs)
 
 
@@ -176,7 +180,7 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
         space = title_height / (row_height * rows)
         figure.subplots_adjust(left=0, right=1, bottom=0, top=1, hspace=space)
         shades = _shades(cells)
-        formats = {column: column_format(cells, column) for column in cells.columns}
+        formats = {column: cells.format(column) for column in cells.columns}
         for axes, (title, panel) in zip(grid, panels.items(), strict=True):
             own, shades = shades[: len(panel)], shades[len(panel) :]
             axes.imshow(own, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
@@ -214,18 +218,15 @@ def draw_points(cells: Cells) -> StyledFigure:
 
     Accuracies use a logit scale, on which halving the error rate is about the same step everywhere.
     """
-    rows = [", ".join(labels) for labels in cells.table]
-    with drawing(4.0 * len(cells.columns), 0.5 + 0.26 * len(rows)) as figure:
-        panels = figure.subplots(1, len(cells.columns), sharey=True, squeeze=False)[0]
-        figure.subplots_adjust(wspace=0.08)
+    count, height = len(cells.columns), 0.5 + 0.26 * len(cells.table)
+    with _row_panels(4.0 * count, height, cells.table, count, 0.08) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
             value = cells.value_of(column)
             for y, row in enumerate(cells.table.values()):
                 cell = row[column]
                 axes.plot(cell.values, np.full(len(cell.values), y), "|", color="#9FBFD6")
-                axes.errorbar(
-                    cell.mean, y, xerr=cells.error(cell), fmt="o", color="#0A4A78", markersize=4
-                )
+                error = cells.error(cell)
+                axes.errorbar(cell.mean, y, xerr=error, fmt="o", color="#0A4A78", markersize=4)
             if value in ACCURACIES and cells.target is None:
                 axes.set_xscale("logit", nonpositive="clip")
                 low, high = axes.get_xlim()
@@ -240,43 +241,70 @@ def draw_points(cells: Cells) -> StyledFigure:
                 _label_ticks(axes.xaxis, _power_of_ten)
             axes.set_xlabel(value_name(value) if cells.target is None else f"{cells.at} to target")
             axes.set_title("" if column == value else column)
-            axes.tick_params(axis="y", length=0)
-        panels[0].set_yticks(range(len(rows)), rows)
-        panels[0].invert_yaxis()
     return figure
 
 
 def draw_traffic(results: StudyResults) -> StyledFigure:
-    """Draw the bytes per round and device as bars, in a panel for each direction."""
-    bars = {}
-    for labels, runs in results.runs.items():
-        if finished := [run for run in runs if run.failure is None]:
-            bars[", ".join(labels)] = finished
-    with drawing(10, 0.9 + 0.36 * len(bars)) as figure:
-        panels = figure.subplots(1, 2, sharey=True)
-        figure.subplots_adjust(wspace=0.06)
-        for axes, way in zip(panels, ("up", "down"), strict=True):
-            _draw_bars(axes, list(bars.values()), way)
-        panels[0].set_yticks(range(len(bars)), list(bars))
-        panels[0].invert_yaxis()
-        panels[0].set_xlabel("bytes sent per round and device")
-        panels[1].set_xlabel("bytes received per round and device")
+    """Draw the bytes per round and device as bars, stacked by layer, for each direction."""
+    finished = {of: [x for x in runs if x.failure is None] for of, runs in results.runs.items()}
+    bars = {labels: runs for labels, runs in finished.items() if runs}
+    with _row_panels(10, 0.9 + 0.36 * len(bars), bars, 2, 0.06) as (figure, panels):
+        for axes, way, verb in zip(panels, ("up", "down"), ("sent", "received"), strict=True):
+            below = np.zeros(len(bars))
+            for layer, (label, color) in LAYERS.items():
+                if all(layer in run.bytes[way] for run in results.finished):
+                    sizes = ([x.per_round(x.bytes[way][layer]) for x in of] for of in bars.values())
+                    ends, rows = np.array([*map(np.mean, sizes)]), range(len(bars))
+                    drawn = axes.barh(rows, ends - below, 0.66, below, color=color, label=label)
+                    below = ends
+            axes.bar_label(drawn, [f"{end:,.0f}" for end in below], padding=4, color="#333333")
+            axes.set(xlim=(0, 1.15 * below.max()), xlabel=f"bytes {verb} per round and device")
+            axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
+            axes.grid(axis="y", visible=False)
         panels[0].legend(loc="lower left", bbox_to_anchor=(-0.02, 1), ncols=4, handlelength=1.0)
     return figure
 
 
-def _draw_bars(axes: Axes, bars: Sequence[Sequence[RunResult]], way: str) -> None:
-    """Draw one bar per variant, stacked by the bytes that each layer adds."""
-    counted = [run.bytes[way] for runs in bars for run in runs]
-    layers = [layer for layer in LAYERS if all(layer in counts for counts in counted)]
-    rows, below = range(len(bars)), np.zeros(len(bars))
-    for layer in layers:
-        label, color = LAYERS[layer]
-        counts = [np.mean([run.per_round(run.bytes[way][layer]) for run in runs]) for runs in bars]
-        drawn = axes.barh(rows, counts - below, 0.66, left=below, color=color, label=label)
-        below = np.array(counts)
-    axes.bar_label(drawn, [f"{end:,.0f}" for end in below], padding=4, color="#333333")
-    axes.set_xlim(0, 1.15 * below.max())
-    axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
-    axes.tick_params(axis="y", length=0)
-    axes.grid(axis="y", visible=False)
+def draw_times(cells: Cells) -> StyledFigure:
+    """Draw the time to the target as bars that are divided like the mean round."""
+    rows, count = np.arange(len(cells.table)), len(cells.columns)
+    width, height = 1 + 3.0 * max(count, 2), 1 + 0.36 * len(rows)
+    with _row_panels(width, height, cells.table, count, 0.14) as (figure, panels):
+        for axes, column in zip(panels, cells.columns, strict=True):
+            means = np.array([row[column].mean for row in cells.table.values()])
+            shares = np.array([_shares(cells, labels, column) for labels in cells.table])
+            lengths, left = np.nan_to_num(means)[:, None] * shares, np.zeros(len(rows))
+            for (part, color), length in zip(ROUND_PARTS.items(), lengths.T, strict=True):
+                axes.barh(rows, length, 0.66, left=left, color=color, label=part)
+                left = left + length
+            for row, (mean, end) in enumerate(zip(means, left, strict=True)):
+                text = f" {mean:,.1f} s" if np.isfinite(mean) else " not reached"
+                axes.text(end, row, text, va="center", color="#333333")
+            axes.set(xlim=(0, 1.3 * left.max() or 1), title=column if cells.across else "")
+            axes.set_xlabel(f"seconds to {value_name(cells.values[0])} {cells.target:.5g}")
+            axes.grid(axis="y", visible=False)
+        offset = 0, 1 + 0.25 / (0.77 * height)  # above the titles
+        panels[0].legend(loc="lower left", bbox_to_anchor=offset, ncols=7, handlelength=1.0)
+    return figure
+
+
+def _shares(cells: Cells, row: Sequence[str], column: str) -> Sequence[float]:
+    """The fraction of a round that each part takes; all of it is "other" if none was measured."""
+    labels = dict(zip(cells.rows, row, strict=True)) | {cells.across or "": column}
+    parts = mean_parts(cells.results.runs[tuple(labels[x] for x in cells.results.study.axes)])
+    return [x / sum(parts) for x in parts] or [float(part == "other") for part in ROUND_PARTS]
+
+
+@contextmanager
+def _row_panels(
+    width: float, height: float, rows: Collection[Sequence[str]], count: int, gap: float
+) -> Iterator[tuple[StyledFigure, Sequence[Axes]]]:
+    """A figure with panels side by side, which share one labeled row per variant."""
+    with drawing(width, height) as figure:
+        panels = figure.subplots(1, count, sharey=True, squeeze=False)[0]
+        figure.subplots_adjust(wspace=gap)
+        yield figure, panels
+        for axes in panels:
+            axes.tick_params(axis="y", length=0)
+        panels[0].set_yticks(range(len(rows)), [", ".join(labels) for labels in rows])
+        panels[0].invert_yaxis()

@@ -1,54 +1,90 @@
-"""Before any run starts, find the mistakes in a study that only loading its data reveals."""
+"""Find the mistakes in a study before any run starts: misleading labels, and unknown metrics."""
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from comlad.config import is_reference
 from comlad.errors import ConfigError, describe_exception
 from comlad.runs import SITE_PREFIX
-from comlad_lab.study._file import Study, require_known
+from comlad_lab.study._file import Study, Variant, leaves, require_known
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._workers import Job
 
 
-class Preflight:
-    """Loads the data of runs without training, once for all runs that differ only in the attack."""
+def confounds(study: Study, variants: Sequence[Variant]) -> dict[str, Variant]:
+    """Warn about labels that misdescribe how variants differ; each warning has an example."""
+    found: dict[str, Variant] = {}
+    for warning, variant in (*_undone_changes(study, variants), *_implied_tasks(variants)):
+        found.setdefault(warning, variant)
+    return found
 
-    def __init__(self) -> None:
-        self._tried: dict[str, tuple[list[str], str | None]] = {}
 
-    def failure(self, job: Job) -> str | None:
-        """The reason why a run cannot start; None if it can."""
-        return self._try(job)[1]
+def _undone_changes(study: Study, variants: Sequence[Variant]) -> Iterator[tuple[str, Variant]]:
+    """Find keys that a later axis overrides, unless it only switches the attack off."""
+    for variant in variants:
+        final = dict(leaves(variant.tables))
+        _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
+        off = ["devices.byzantine"] if final.get("devices.byzantine") == 0 else []
+        exempt = ("network.", *off, *chosen)  # links are not in the tables
+        for axis, label in variant.labels.items():
+            for key, value in leaves(study.axes[axis][label]):
+                if final.get(key) != value and not key.startswith(exempt):
+                    warning = (
+                        f"[axis.{axis}] sets {key}, but a later axis overrides it; move "
+                        f"[axis.{axis}] after that axis"
+                    )
+                    yield warning, variant
+                    break
 
-    def check_values(self, study: Study, jobs: Iterable[Job], found: Iterable[RunResult]) -> None:
-        """Raise ConfigError if the study names a metric that no finished or planned run has."""
-        totals = RunResult().totals
-        metrics = dict.fromkeys(name for run in found for name in run.metrics)
-        wanted = [(key, name) for key, name in _named_values(study) if name not in totals]
-        # Try one job per dataset; otherwise a misspelled name would load the data of every run.
-        keys = "problem", "evaluation"
-        for job in {str([job.tables.get(key) for key in keys]): job for job in jobs}.values():
-            if all(name in metrics for _, name in wanted):
-                return
-            metrics |= dict.fromkeys(self._try(job)[0])
-        for key, name in wanted if metrics else ():  # without metrics, the runs report their errors
-            require_known(key, name, [*metrics, *totals])
 
-    def _try(self, job: Job) -> tuple[list[str], str | None]:
-        """The names of a run's metrics, or the reason why it cannot start."""
+def _implied_tasks(variants: Sequence[Variant]) -> Iterator[tuple[str, Variant]]:
+    """Find loads that are compared with different defaults of `tasks`."""
+    by_default: dict[bool, Variant] = {}
+    for variant in variants:
+        keys = dict(leaves(variant.tables.get("coding", {})))
+        if keys.get("kind", "cyclic") == "cyclic" and "tasks" not in keys:
+            by_default.setdefault(keys.get("load", 1) != 1, variant)
+    if len(by_default) == 2:
+        warning = (
+            '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may '
+            "come from reshuffled data rather than redundancy; set tasks explicitly"
+        )
+        yield warning, by_default[True]
+
+
+def check_values(study: Study, jobs: Iterable[Job], found: Iterable[RunResult] = ()) -> None:
+    """Raise ConfigError if the study names a metric that no finished or planned run has."""
+    totals = RunResult().totals
+    metrics = dict.fromkeys(name for run in found for name in run.metrics)
+    wanted = [(key, name) for key, name in _named_values(study) if name not in totals]
+    # Try one job per dataset; otherwise a misspelled name would load the data of every run.
+    keys = "problem", "evaluation"
+    for job in {str([job.tables.get(key) for key in keys]): job for job in jobs}.values():
+        if all(name in metrics for _, name in wanted):
+            return
+        metrics |= dict.fromkeys(_try(job)[0])
+    for key, name in wanted if metrics else ():  # without metrics, the runs report their errors
+        require_known(key, name, [*metrics, *totals])
+
+
+def start_failures(jobs: Iterable[Job]) -> Iterator[str | None]:
+    """The reason why each run cannot start. Runs that differ only in the attack are tried once."""
+    tried: dict[str, str | None] = {}
+    for job in jobs:
         tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
-        if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in self._tried:
-            try:
-                prepared = job.prepare()
-                names = [*prepared.evaluate(prepared.initial_model())]
-                later = ["estimate_error"] if prepared.experiment.evaluation.gradients else []
-                self._tried[key] = [*names, *later], None
-            except ConfigError as error:
-                self._tried[key] = [], str(error)
-            except Exception as error:  # for example from a custom problem
-                self._tried[key] = [], describe_exception(error)
-        return self._tried[key]
+        if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in tried:
+            tried[key] = _try(job)[1]
+        yield tried[key]
+
+
+def _try(job: Job) -> tuple[list[str], str | None]:
+    """Load a run's data; return the names of its metrics, or the reason why it cannot start."""
+    try:
+        prepared = job.prepare()
+        later = ["estimate_error"] if prepared.experiment.evaluation.gradients else []
+        return [*prepared.evaluate(prepared.initial_model()), *later], None
+    except Exception as error:  # a custom problem may raise anything
+        return [], str(error) if isinstance(error, ConfigError) else describe_exception(error)
 
 
 def _named_values(study: Study) -> Iterator[tuple[str, str]]:

@@ -16,7 +16,6 @@ from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.study import _plots as plots
 from comlad_lab.study import _result_tables as tables
-from comlad_lab.study import _round_times as round_times
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._file import require_known
@@ -32,7 +31,7 @@ from comlad_server.result_files import versions
 _TABLE_FIGURES = {
     "heatmap": (plots.draw_heat_map, "Darker is better."),
     "points": (plots.draw_points, "Ticks: individual seeds."),
-    "time": (round_times.draw_times, "Colors: the parts of a mean round."),
+    "time": (plots.draw_times, "Colors: the parts of a mean round."),
 }
 _SUCCESS = "attack_success_rate"
 
@@ -42,15 +41,13 @@ class Report:
 
     def __init__(self, results: StudyResults, command: str = "") -> None:
         self.results, self._command = results, command
-        self.verdicts = judge(results)
+        self.claims = judge(results)
         self._choices = None if results.tuning is None else Choices(results.tuning)
         # The cells of each table, and the name of its figure (empty if it has none).
         self._tables: dict[Cells, str] = {}
         for number, options in enumerate(_with_success_rates(results), 1):
             cells, suffix = Cells(results, options), "" if number == 1 else f"-{number}"
-            is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
-            name = "points" if options.form == "points" else "heatmap" if is_grid else ""
-            name = "time" if round_times.can_draw(cells) else name
+            name = _figure_name(cells)
             self._tables[cells] = name and name + suffix
 
     def write(self, out: Path) -> None:
@@ -124,7 +121,7 @@ class Report:
             "experiment": dict(study.experiment),
             "chosen": {", ".join(to): label for to, (label, _) in study.chosen.items()},
             "chosen_at_end": [", ".join(to) for to, choice in choices.items() if choice.is_at_end],
-            "claims": [verdict.to_json() for verdict in self.verdicts],
+            "claims": [claim.to_json() for claim in self.claims],
             "runs": [
                 {"labels": labels, "seed": seed, **to_json(run, curves)}
                 for labels, seed, run in self.results.all_runs()
@@ -136,9 +133,9 @@ class Report:
         """The report in Markdown, with a heading of this level."""
         study = self.results.study
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
-        if self.verdicts:
-            blocks += [self._held, tables.claims_table(self.verdicts).to_markdown()]
-        reasons = [f"- *{x.claim.text}*: {' '.join(x.reasons)}" for x in self.verdicts if x.reasons]
+        if self.claims:
+            blocks += [self._held, tables.claims_table(self.claims).to_markdown()]
+        reasons = [f"- *{x.text}*: {' '.join(x.reasons)}" for x in self.claims if x.reasons]
         if reasons:
             blocks += ["Why some claims do not hold:", "\n".join(reasons)]
         for cells, figure in self._tables.items():
@@ -170,12 +167,12 @@ class Report:
             console.print(f"\n{caption}\n", style="dim")
         if failures := list(self.failures()):
             console.print("Failed runs:", *failures, "", sep="\n")
-        for verdict in self.verdicts:
-            console.print(f"{'holds' if verdict.holds else 'FAILS'}  {verdict.claim.text}")
-            if not verdict.holds:
-                for text in (verdict.measured, *verdict.reasons):
+        for claim in self.claims:
+            console.print(f"{'holds' if claim.holds else 'FAILS'}  {claim.text}")
+            if not claim.holds:
+                for text in (claim.measured, *claim.reasons):
                     console.print(f"       {text}")
-        if self.verdicts:
+        if self.claims:
             print(f"{self._held}\n")
         print(f"results in {out}")
 
@@ -188,14 +185,14 @@ class Report:
             caption = f"The strongest of {count:,} attacks tried on separate seeds; see search.csv."
             yield tables.search_table(self.results), caption
         if any(run.round_seconds for run in self.results.finished):
-            yield round_times.parts_table(self.results), round_times.caption(self.results)
+            yield tables.parts_table(self.results)
         if self.results.study.engine == "processes":
             yield tables.traffic_table(self.results), "Bytes per round and device."
 
     @property
     def _held(self) -> str:
-        held = sum(verdict.holds for verdict in self.verdicts)
-        return f"{held} of {len(self.verdicts)} claims hold."
+        held = sum(claim.holds for claim in self.claims)
+        return f"{held} of {len(self.claims)} claims hold."
 
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""
@@ -230,6 +227,16 @@ class Report:
         across = next(iter(self._tables)).across
         axes = list(self.results.study.axes)
         return across or (axes[0] if len(axes) > 1 else None)
+
+
+def _figure_name(cells: Cells) -> str:
+    """The key of a table's figure in `_TABLE_FIGURES`; empty if it has none."""
+    options, is_timed = cells.options, any(run.round_seconds for run in cells.results.finished)
+    is_plain = not (options.form or options.worst or options.mean) and len(cells.values) == 1
+    if is_timed and is_plain and cells.at == "seconds" and cells.target is not None:
+        return "time"
+    is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
+    return "points" if options.form == "points" else "heatmap" if is_grid else ""
 
 
 def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:

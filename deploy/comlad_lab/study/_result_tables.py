@@ -11,18 +11,23 @@ from typing import Any
 from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.problems import PROBLEMS
 from comlad.runs import readable_bytes
-from comlad_lab.figures import LAYERS
+from comlad_lab.figures import LAYERS, ROUND_PARTS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
-from comlad_lab.study._claims import ClaimResult
-from comlad_lab.study._confounds import leaves
-from comlad_lab.study._digits import NumberFormat, column_format, value_format
-from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study
+from comlad_lab.study._claims import Claim
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 
 _OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
+
+_PARTS_CAPTION = (
+    "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
+    "and upload: the link is busy. Latency: one round trip. Stalls: the link is idle during a "
+    "transfer, as in TCP slow start, loss recovery or an outage. Server: aggregation. Other: the "
+    "rest of the round, such as waiting for other devices."
+)
 
 _CONDITIONS = {
     "problem.kind": "Problem {}",
@@ -49,11 +54,14 @@ def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
     columns = [column if cells.across else value_name(column) for column in cells.columns]
     if cells.at == "seconds" and cells.target is not None and not cells.across:
         columns[0] = f"{cells.results.seconds_name} to {columns[0]}"
-    formats = {column: column_format(cells, column) for column in cells.columns}
-    lines = [
-        [*labels, *(_text(cells, formats[column], cell, emphasize) for column, cell in row.items())]
-        for labels, row in cells.table.items()
-    ]
+    formats = {column: cells.format(column) for column in cells.columns}
+
+    def text(column: str, cell: Cell) -> str:
+        number = "failed" if cell.failure else formats[column](cell.mean, cells.error(cell))
+        marked = (emphasize(number) if cell.is_best else number) + " †" * cell.is_within_noise
+        return f"{marked} ({cell.worst})" if cell.worst else marked
+
+    lines = [[*labels, *map(text, row, row.values())] for labels, row in cells.table.items()]
     return Table([*cells.rows, *columns], lines, text_columns=max(len(cells.rows), 1))
 
 
@@ -135,18 +143,13 @@ def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
 def tuning_table(choices: Choices, emphasize: Callable[[str], str] = str) -> Table:
     """The score of each method for each label of the tuned axis, and the chosen label."""
     scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
-    text = value_format(choices.cells, choices.cells.columns[0], scores)
-    rows = [
-        [
-            *method,
-            choice.label + (" (end of the grid)" if choice.is_at_end else ""),
-            *(
-                emphasize(text(score)) if label == choice.label else text(score)
-                for label, score in choice.scores.items()
-            ),
-        ]
-        for method, choice in choices.methods.items()
-    ]
+    text = choices.cells.format(choices.cells.columns[0], scores)
+    rows = []
+    for method, choice in choices.methods.items():
+        cells = {label: text(score) for label, score in choice.scores.items()}
+        cells[choice.label] = emphasize(cells[choice.label])
+        chosen = choice.label + " (end of the grid)" * choice.is_at_end
+        rows.append([*method, chosen, *cells.values()])
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
     return Table(columns, rows, text_columns=len(choices.axes) + 1)
 
@@ -236,17 +239,34 @@ def _mean_bytes(runs: Sequence[RunResult], way: str, key: str) -> str:
     return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
 
 
-def claims_table(verdicts: Sequence[ClaimResult]) -> Table:
-    earlier = list(verdicts[0].earlier)
-    rows = [
-        [
-            verdict.claim.text,
-            ("yes" if verdict.holds else "**no**") + ("" if verdict.is_clear else ", within error"),
-            verdict.measured,
-            *("yes" if verdict.earlier[rounds] else "no" for rounds in earlier),
-        ]
-        for verdict in verdicts
-    ]
+def parts_table(results: StudyResults) -> tuple[Table, str]:
+    """The duration of a round on emulated links and of its parts, for each variant."""
+    rows = []
+    for labels, runs in results.runs.items():
+        if parts := mean_parts(runs):
+            total = fmean(run.seconds[-1] / run.rounds[-1] for run in runs)
+            rows.append([*labels, *(f"{1000 * x:,.0f}" for x in (total, *parts))])
+    late = [", ".join(x) for x, runs in results.runs.items() if any(r.is_distorted for r in runs)]
+    note = f" The emulator fell behind, so these times may be too long: {'; '.join(late)}."
+    axes = list(results.study.axes)
+    table = Table([*axes, "round", *ROUND_PARTS], rows, text_columns=len(axes))
+    return table, _PARTS_CAPTION + note * bool(late)
+
+
+def mean_parts(runs: Sequence[RunResult]) -> list[float]:
+    """The mean seconds of each part of a round; empty unless all runs measured them."""
+    if not all(run.round_seconds and run.failure is None for run in runs):
+        return []
+    return [fmean(run.round_seconds[part] for run in runs) for part in ROUND_PARTS]
+
+
+def claims_table(claims: Sequence[Claim]) -> Table:
+    earlier = list(claims[0].earlier)
+    rows = []
+    for claim in claims:
+        holds = ("yes" if claim.holds else "**no**") + ("" if claim.is_clear else ", within error")
+        held = ("yes" if claim.earlier[rounds] else "no" for rounds in earlier)
+        rows.append([claim.text, holds, claim.measured, *held])
     columns = ["claim", "holds", "measured", *(f"after {rounds}" for rounds in earlier)]
     return Table(columns, rows, text_columns=len(columns))
 
@@ -282,10 +302,3 @@ def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
             "clock": "simulated" if run.is_simulated else "measured",
             "model_sha256": run.model_sha256,
         }
-
-
-def _text(cells: Cells, form: NumberFormat, cell: Cell, emphasize: Callable[[str], str]) -> str:
-    text = "failed" if cell.failure else form(cell.mean, cells.error(cell))
-    text = emphasize(text) if cell.is_best else text
-    text += " †" if cell.is_within_noise else ""
-    return f"{text} ({cell.worst})" if cell.worst else text

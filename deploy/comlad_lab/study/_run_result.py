@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import file_digest, sha256
@@ -53,7 +53,7 @@ class RunResult:
         metrics: The values of each metric; NaN if not finite or not measured.
         uplink: The cumulative message bytes of all devices.
         seconds: The cumulative training time without evaluations, or the simulated time.
-        bytes: The total bytes by direction and layer.
+        bytes: The totals by direction and layer.
         overhead: The transport overhead by direction, as in summary.json.
         devices: The number of devices that participate in a round.
         bits: The payload bits per round, device and model parameter, followed by their lower bound
@@ -287,12 +287,6 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
 CurvePoint = tuple[int, Metrics, int, float, int]
 
 
-def curve_point(totals: Totals) -> CurvePoint:
-    traffic = sum(way.get("link", way.get("tcp", way["message"])) for way in totals.bytes.values())
-    seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
-    return totals.rounds, totals.metrics, totals.bytes["up"]["message"], seconds, traffic
-
-
 class Evaluations:
     """Collects a run's curve: the server's evaluations, or the sites' if the server has none."""
 
@@ -304,7 +298,10 @@ class Evaluations:
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
         self._add_sites(record.sites)  # they describe the model before the round
-        self._last = curve_point(totals)
+        ways, uplink = totals.bytes.values(), totals.bytes["up"]["message"]
+        traffic = sum(way.get("link", way.get("tcp", way["message"])) for way in ways)
+        seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
+        self._last = totals.rounds, totals.metrics, uplink, seconds, traffic
         if record.metrics:
             self._of_server.append(self._last)
 
@@ -318,8 +315,26 @@ class Evaluations:
             self._add_sites(sites["metrics"])
         of_sites = {rounds: point[1] for rounds, point in self._of_sites.items()}
         points = self._of_server or [point for point in self._of_sites.values() if point[0]]
-        merged = [(p[0], {**p[1], **of_sites.get(p[0], {})}, *p[2:]) for p in points]
-        return result_of(summary, merged, of_sites.get(0))
+        points = [(0, metrics_from_json(summary["initial"]), 0, 0.0, 0), *points]
+        network, audit = summary.get("network", {}), summary.get("audit", {})
+        warnings = [*summary.get("weights", {}).get("warnings", ()), *summary.get("warnings", ())]
+        return RunResult.of_curve(
+            [(p[0], {**p[1], **of_sites.get(p[0], {})}, *p[2:]) for p in points],
+            bytes=summary["bytes"],
+            overhead=summary.get("overhead", {}),
+            devices=devices_in_a_round(summary),
+            model_sha256=summary["model_sha256"],
+            skipped=summary.get("skipped", {"rounds": 0})["rounds"],
+            failure=summary.get("stopped"),
+            warnings=warnings,
+            caught=[[x["device"], x["round"]] for x in audit.get("caught", ()) if x["out"]],
+            added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
+            subset_gradients=sum(audit.get("subset_gradients", {}).values()),
+            round_seconds=network.get("round_seconds", {}),
+            is_distorted=network.get("is_distorted", False),
+            is_simulated="simulated_seconds" in summary,
+            closed=summary["rounds"],
+        )
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
@@ -331,44 +346,16 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
         return run.ended()["experiment"], evaluations.result(run.ended())
 
 
-def result_of(
-    summary: Mapping[str, Any],
-    evaluations: Sequence[CurvePoint],
-    initial_sites: Metrics | None = None,
-) -> RunResult:
-    """Build a result from the contents of summary.json and the evaluations during training."""
-    initial = 0, {**metrics_from_json(summary["initial"]), **(initial_sites or {})}, 0, 0.0, 0
-    network = summary.get("network", {})
-    audit = summary.get("audit", {})
-    return RunResult.of_curve(
-        [initial, *evaluations],
-        bytes=summary["bytes"],
-        overhead=summary.get("overhead", {}),
-        devices=devices_in_a_round(summary),
-        model_sha256=summary["model_sha256"],
-        skipped=summary.get("skipped", {"rounds": 0})["rounds"],
-        failure=summary.get("stopped"),
-        warnings=[*summary.get("weights", {}).get("warnings", ()), *summary.get("warnings", ())],
-        caught=[[each["device"], each["round"]] for each in audit.get("caught", ()) if each["out"]],
-        added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
-        subset_gradients=sum(audit.get("subset_gradients", {}).values()),
-        round_seconds=network.get("round_seconds", {}),
-        is_distorted=network.get("is_distorted", False),
-        is_simulated="simulated_seconds" in summary,
-        closed=summary["rounds"],
-    )
-
-
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
     """The result as JSON, with null for non-finite numbers; `curves` keeps all evaluations."""
     kept = slice(None) if curves else slice(-1, None)
     table = {each.name: getattr(result, each.name) for each in fields(result)}
     table |= {name: table[name][kept] for name in ("rounds", "uplink", "seconds", "traffic")}
-    table["metrics"] = {name: _finite(values[kept]) for name, values in result.metrics.items()}
-    return table | {"bits": _finite(result.bits)}
+    table["metrics"] = {name: with_nulls(values[kept]) for name, values in result.metrics.items()}
+    return table | {"bits": with_nulls(result.bits)}
 
 
-def _finite(values: Sequence[float]) -> list[float | None]:
+def with_nulls(values: Iterable[float]) -> list[float | None]:
     return [value if math.isfinite(value) else None for value in values]
 
 

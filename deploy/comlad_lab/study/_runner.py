@@ -18,11 +18,10 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
-from comlad_lab.study._confounds import confounds
 from comlad_lab.study._fedbuff import FEDBUFF_WARNING, read_variant
 from comlad_lab.study._file import Study, Variant
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._preflight import Preflight
+from comlad_lab.study._preflight import check_values, confounds, start_failures
 from comlad_lab.study._run_result import RunResult, Store, file_sha256, result_key
 from comlad_lab.study._workers import Job, Submit, dask_cluster, run_jobs, worker_processes
 
@@ -110,27 +109,27 @@ class Runner:
 
     def check_values(self) -> None:
         """Raise ConfigError if the study names a value that no run will have."""
-        Preflight().check_values(self._study, self._jobs.values(), ())
+        check_values(self._study, self._jobs.values())
 
     def describe(self) -> None:
         """Print every run with its status: finished, missing or invalid."""
-        preflight, finished, impossible = Preflight(), 0, 0
-        found = self._load(job.key for job in self._jobs.values())
-        preflight.check_values(self._study, self._jobs.values(), found.values())
-        for job in self._jobs.values():
-            done = job.key in found and found[job.key].is_reusable
-            finished += done
-            if not done and (failure := preflight.failure(job)):
+        jobs = self._jobs.values()
+        found = self._load(job.key for job in jobs)
+        check_values(self._study, jobs, found.values())
+        done = {key for key, result in found.items() if result.is_reusable}
+        failures, impossible = start_failures(job for job in jobs if job.key not in done), 0
+        for job in jobs:
+            if job.key not in done and (failure := next(failures)):
                 impossible += 1
                 print(f"invalid   {job.name}: {failure}")
             else:
-                print(f"{'finished' if done else 'missing ':8}  {job.name}")
+                print(f"{'finished' if job.key in done else 'missing':8}  {job.name}")
         for labels, error in self._invalid.items():
             print(f"invalid   {self._variants[labels]}: {error}")
         for warning, variant in self._warnings.items():
             logger.warning("%s: %s", variant, warning)
         others = f", {impossible} cannot start" if impossible else ""
-        print(f"{len(self._jobs)} runs, {finished} finished{others}")
+        print(f"{len(jobs)} runs, {sum(job.key in done for job in jobs)} finished{others}")
 
     def run(self, *, warn: bool = True) -> StudyResults | None:
         """Compute the missing runs; None if other shards are unfinished."""
@@ -140,7 +139,7 @@ class Runner:
         index, shards = self._options.shard_numbers()
         jobs = {job.key: job for job in self._jobs.values()}
         found = self._load(jobs)
-        Preflight().check_values(self._study, jobs.values(), found.values())
+        check_values(self._study, jobs.values(), found.values())
         finished = {key for key, result in found.items() if result.is_reusable}
         own = [jobs[key] for key in jobs if key not in finished and int(key, 16) % shards == index]
         total = len(finished) + len(own)

@@ -8,8 +8,7 @@ import numpy as np
 
 from comlad.config import is_reference
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._confounds import leaves
-from comlad_lab.study._file import Tables
+from comlad_lab.study._file import Tables, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult, measure

@@ -22,17 +22,12 @@ from threadpoolctl import threadpool_limits
 from comlad.compression import HasErrorBounds
 from comlad.config import invalid
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
-from comlad.experiment import (
-    Prepared,
-    experiment_warnings,
-    prepare,
-    run_warnings,
-)
+from comlad.experiment import Prepared, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.cores import usable_cores
 from comlad.session import Simulation
 from comlad_lab.interrupts import interrupt_on_signals
-from comlad_lab.run import run_prepared, with_local_data
+from comlad_lab.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.scripts import running_scripts
 from comlad_lab.study._fedbuff import read_variant, run_fedbuff
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
@@ -75,10 +70,8 @@ def compute(job: Job) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
         experiment, fedbuff = read_variant(job.tables, job.directory, job.engine)
-        if (
-            result_key(experiment, job.engine, job.data, baseline=fedbuff, report=job.report)
-            != job.key
-        ):
+        key = result_key(experiment, job.engine, job.data, baseline=fedbuff, report=job.report)
+        if key != job.key:
             return RunResult(failure="an input file or comlad itself changed since the study began")
         prepared = job.prepare()
         if job.engine == "processes":
@@ -131,7 +124,7 @@ def _run_networked(prepared: Prepared, job: Job) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
         # Overwriting is safe: a job runs only if it has no stored result.
-        run_prepared(prepared, directory, "processes", overwrite=True, strict=True)
+        run_prepared(prepared, directory, RunSettings("processes", overwrite=True, strict=True))
         return read_run(directory)[1]
 
 

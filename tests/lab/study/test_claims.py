@@ -10,14 +10,14 @@ from study_samples import made_up, result, study_of
 
 from comlad.errors import ErrorCode
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
-from comlad_lab.study._claims import ClaimResult, judge
+from comlad_lab.study._claims import judge
 from comlad_lab.study._result_tables import claims_table
 
 
-def verdict(*values: list[float], **options: object) -> ClaimResult:
+def verdict(*values: list[float], **options: object) -> Claim:
     """A claim with a comparison "a / b" for each list of values."""
     comparisons = [Comparison("a / b", np.array(own), **options) for own in values]  # type: ignore[arg-type]
-    return ClaimResult(Claim("text", *comparisons), {})
+    return Claim("text", *comparisons)
 
 
 def test_holds_if_the_mean_is_below_the_limit() -> None:
@@ -54,7 +54,7 @@ def test_explains_only_comparisons_that_fail() -> None:
     one = Comparison("a", np.array([0.5]), reason="not this")
     other = Comparison("b", np.array([2.0]), reason="but this")
 
-    assert ClaimResult(Claim("text", one, other, other), {}).reasons == ["but this"]
+    assert Claim("text", one, other, other).reasons == ["but this"]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def results_of(directory: Path, mean: RunResult, claims: str = "own.py") -> Stud
 def test_judges_the_claims_of_a_file_after_fewer_rounds_too(tmp_path: Path) -> None:
     (found,) = judge(results_of(tmp_path, result(loss=[9, 5, 3, 2])))
 
-    assert (found.claim.text, found.holds) == ("The mean is better", True)
+    assert (found.text, found.holds) == ("The mean is better", True)
     assert found.earlier == {1: False, 2: True}
     table = claims_table([found]).to_markdown()
     assert "| claim | holds | measured | after 1 | after 2 |" in table
@@ -129,7 +129,7 @@ def test_a_run_that_diverged_has_an_infinite_loss(tmp_path: Path) -> None:
     (found,) = judge(results_of(tmp_path, diverged))
 
     assert not found.holds
-    assert found.claim.comparisons[0].values.tolist() == [math.inf, math.inf]
+    assert found.comparisons[0].values.tolist() == [math.inf, math.inf]
     assert found.earlier == {1: True, 2: False}  # it had not diverged after the first round
 
 

@@ -44,10 +44,8 @@ def bandwidth_study(
 ) -> Study:
     """The study that the options of `comlad bandwidth` describe."""
     down = [] if downlink is None else [f"downlink={downlink}"]
-    rates = (
-        down if uplink is None else [",".join([f"uplink={x}", *down]) for x in uplink.split(",")]
-    )
-    links = [*links, *rates]
+    rates = [",".join([f"uplink={x}", *down]) for x in (uplink or "").split(",")]
+    links = [*links, *(down if uplink is None else rates)]
     require(len({*links}) == len(links), "--link", links, "must not repeat a link")
     require(target is None or math.isfinite(target), "--target", target, "must be a finite number")
     require(accuracy is None or 0 < accuracy <= 1, "--accuracy", accuracy, "must be in (0, 1]")

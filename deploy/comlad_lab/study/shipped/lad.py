@@ -1,9 +1,192 @@
-"""Loss comparisons for the claims of the LAD paper."""
+"""The LAD paper's claims about Figures 4 to 6. Where it gives no criterion, we state our own."""
+
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad_lab.study import Comparison, RunResult, StudyResults
+from comlad.coding import CODINGS
+from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
+
+# Figure 4.
+_LOADS = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
+_LOADS_NNM = [f"LAD-CWTM-NNM, d = {load}" for load in (5, 10, 20)]
+_OTHERS = ["CWTM", "CWTM-NNM", *_LOADS, *_LOADS_NNM]
+_TOO_FEW = (
+    "Derived: trimming 10 of 100 values at each end keeps 10 of the 20 Byzantine values. Even at "
+    "d = N, where every honest vector is the true mean, the result is (70 − 2·10)/80 = 0.625 times "
+    "the true mean."
+)
+_UNDERWEIGHTED = (
+    "Measured at x_0: with d = 1, the 20 samples with the largest gradients have about two thirds "
+    "of the sum of squared norms, but NNM gives them less than half of their weight in the mean, "
+    "and all others 1.25 times theirs."
+)
+_CLOSE = "criterion: at least 90 % of DRACO's decrease of the loss"
+
+# Figure 5.
+_LOW, _HIGH = "σ_H = 0", "σ_H = 0.1"
+_RULES = ("CWTM", "CWTM-NNM")
+_ALREADY_DIFFERENT = (
+    "Derived: the subsets differ at σ_H = 0 too, since each has its own model x̂_k. σ_H = 0.1 only "
+    "scales the labels of subset k by √(1 + k/10), 1.05 to 3.3."
+)
+
+# Figure 6.
+_VA, _TGN = "Com-VA", "Com-TGN"
+_CWTM, _NNM = "Com-CWTM", "Com-CWTM-NNM"
+_LAD, _LAD_NNM = "Com-LAD-CWTM", "Com-LAD-CWTM-NNM"
+_SELECTIVE = (
+    "Measured at x_0: with d = 1, NNM and TGN suppress honest devices whose gradients are large; "
+    "of the honest devices with one of the 20 largest gradients TGN drops about half."
+)
+_ZEROS = (
+    "Derived: with 30 of 100 coordinates sent, a coordinate has about 30 values and 70 zeros, so "
+    "that trimming 10 at each end removes most of the values sent. Measured at x_0: the expected "
+    "step of Com-CWTM is a smaller multiple of the true mean than that of Com-VA."
+)
+
+
+def fig4_claims(results: StudyResults) -> Iterator[Claim]:
+    losses = Losses(results)
+    below = losses.below
+    yield Claim("VA has a higher loss than without attack", below("no attack", "VA"))
+    reasons = {"CWTM": _TOO_FEW, "CWTM-NNM": _UNDERWEIGHTED}
+    yield _mean_is_worst(losses, "VA", [*_OTHERS, "DRACO"], 20, reasons)
+    yield Claim("LAD-CWTM has a lower loss than CWTM", *(below(name, "CWTM") for name in _LOADS))
+    yield Claim(
+        "The loss of LAD-CWTM falls as d grows",
+        below(_LOADS[1], _LOADS[0]),
+        below(_LOADS[2], _LOADS[1]),
+    )
+    yield Claim(
+        "LAD-CWTM-NNM has a lower loss than CWTM-NNM",
+        *(below(name, "CWTM-NNM") for name in _LOADS_NNM),
+    )
+    yield Claim(
+        "LAD-CWTM-NNM has a lower loss than LAD-CWTM",
+        *(below(name, plain) for name, plain in zip(_LOADS_NNM, _LOADS, strict=True)),
+    )
+    yield Claim(
+        "DRACO has the lowest loss of all methods",
+        *(below("DRACO", name) for name in ["VA", *_OTHERS]),
+    )
+    yield Claim(
+        "DRACO removes the attack completely (criterion: its loss and that without attack differ "
+        "by a relative error below 10⁻⁶)",
+        losses.same("DRACO", "no attack", 1e-6),
+    )
+    yield Claim(
+        f"LAD with d = 20 and NNM is very close to DRACO ({_CLOSE})",
+        losses.missing_decrease(_LOADS_NNM[2], "DRACO", 0.1, ""),
+    )
+    yield Claim(
+        f"LAD with d = 20 and without NNM is very close to DRACO ({_CLOSE})",
+        losses.missing_decrease(_LOADS[2], "DRACO", 0.1, _TOO_FEW),
+    )
+    yield Claim(
+        "A device computes 41 gradients with DRACO and half as many with LAD at d = 20 (criterion: "
+        "45 to 55 % of them)",
+        Comparison("|d of LAD / d of DRACO − 0.5|", _load_difference(results), 0.05),
+    )
+
+
+def fig5_claims(results: StudyResults) -> Iterator[Claim]:
+    loss = results.each("loss")
+    initial = results.each(lambda run: run.metrics["loss"][0])
+
+    def ratio(rule: str, at: str) -> NDArray[np.float64]:
+        return loss[at, f"LAD-{rule}"] / loss[at, rule]
+
+    def gap(rule: str, at: str) -> NDArray[np.float64]:
+        return loss[at, rule] - loss[at, f"LAD-{rule}"]
+
+    for at in (_LOW, _HIGH):
+        yield Claim(
+            f"LAD has a lower loss than the same aggregator without redundancy at {at}",
+            *(Comparison(f"LAD-{rule} / {rule}", ratio(rule, at)) for rule in _RULES),
+        )
+    yield Claim(
+        "LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: ratio of losses, the "
+        "distance on a logarithmic axis)",
+        *(
+            Comparison(
+                f"LAD-{rule} / {rule} at 0.1, divided by the same at 0",
+                ratio(rule, _HIGH) / ratio(rule, _LOW),
+                reason=_ALREADY_DIFFERENT,
+            )
+            for rule in _RULES
+        ),
+    )
+    yield Claim(
+        "LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: difference of losses, the "
+        "distance on a linear axis)",
+        *(
+            Comparison(
+                f"({rule} − LAD-{rule}) at 0 minus the same at 0.1, divided by F(x_0)",
+                (gap(rule, _LOW) - gap(rule, _HIGH)) / initial[_HIGH, rule],
+                0.0,
+            )
+            for rule in _RULES
+        ),
+    )
+
+
+def fig6_claims(results: StudyResults) -> Iterator[Claim]:
+    losses = Losses(results)
+    below, loss = losses.below, losses.final
+    reasons = {_NNM: _SELECTIVE, _TGN: _SELECTIVE, _CWTM: _ZEROS}
+    yield _mean_is_worst(losses, _VA, [_CWTM, _NNM, _TGN, _LAD, _LAD_NNM], 30, reasons)
+    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-LAD-CWTM", below(_LAD_NNM, _LAD))
+    yield Claim("Com-LAD-CWTM has a lower loss than Com-CWTM", below(_LAD, _CWTM))
+    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-CWTM-NNM", below(_LAD_NNM, _NNM))
+    yield Claim(
+        "Redundancy helps more with NNM than without (criterion: ratio of losses)",
+        Comparison(
+            f"({_LAD_NNM} / {_NNM}) / ({_LAD} / {_CWTM})",
+            (loss[_LAD_NNM] / loss[_NNM]) / (loss[_LAD] / loss[_CWTM]),
+        ),
+    )
+    yield Claim(
+        "Even d = 3 yields significant gains (criterion: a decrease of the loss at least 25 % "
+        "larger than without redundancy)",
+        losses.less_decrease(_CWTM, _LAD, 0.8),
+        losses.less_decrease(_NNM, _LAD_NNM, 0.8),
+    )
+    yield Claim(
+        "Com-TGN has a slightly lower loss than Com-LAD-CWTM (criterion: by at most 5 %)",
+        below(_TGN, _LAD, _SELECTIVE),
+        losses.within(_LAD, _TGN, 0.05),
+    )
+    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-TGN", below(_LAD_NNM, _TGN))
+    yield Claim(
+        "Order of losses: Com-LAD-CWTM-NNM < Com-TGN < Com-LAD-CWTM < Com-CWTM",
+        below(_LAD_NNM, _TGN),
+        below(_TGN, _LAD, _SELECTIVE),
+        below(_LAD, _CWTM),
+    )
+
+
+def _mean_is_worst(
+    losses: "Losses", mean: str, others: Sequence[str], attackers: int, reasons: Mapping[str, str]
+) -> Claim:
+    slowed = (
+        f"Derived: with {attackers} of 100 vectors multiplied by −2, the expected mean is "
+        f"({100 - attackers} − 2·{attackers})/100 = {(100 - 3 * attackers) / 100} times the true "
+        "mean: the loss still falls, but slowly."
+    )
+    below = (losses.below(x, mean, f"{slowed} {reasons.get(x, '')}".strip()) for x in others)
+    return Claim(f"{mean} has the highest loss of all methods", *below)
+
+
+def _load_difference(results: StudyResults) -> np.ndarray:
+    """The distance of LAD's load, as a fraction of DRACO's, from one half."""
+    loads = []
+    for table in ({"kind": "cyclic", "load": 20}, results.study.axes["method"]["DRACO"]["coding"]):
+        coding = CODINGS.read(table)
+        tasks, permutation = coding.draw(100, np.random.default_rng(0))
+        loads.append(coding.subsets(tasks, permutation).shape[1])
+    return np.full(len(results.study.seeds), abs(loads[0] / loads[1] - 0.5))
 
 
 def relative_loss(run: RunResult) -> float:

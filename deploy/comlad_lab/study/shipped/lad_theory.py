@@ -1,4 +1,4 @@
-"""The convergence bounds of LAD and Com-LAD (LAD, Section VI).
+"""The convergence bounds of LAD and Com-LAD (LAD, Section VI), and their plots, Figures 2 and 3.
 
 As in the paper, (32) and (34) refer to the sum F of the N subset losses, while (35) and (36) refer
 to their mean. Divide (32) or (34) by N² to compare them.
@@ -8,9 +8,18 @@ affect the figures, which use only κ1 and κ2.
 """
 
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from comlad.config import require
+import numpy as np
+from scipy.optimize import brentq
+
+from comlad_deploy.files import to_csv, write_file
+from comlad_lab.figures import COLORS, StyledFigure, drawing
+from comlad_lab.tables import Table
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +41,6 @@ class Bounds:
     kappa: float
     beta: float = 1.0
     delta: float = 0.0
-
-    def __post_init__(self) -> None:
-        n = self.devices
-        require(n >= 2, "devices", n, "must be at least 2")
-        requirement = f"must be more than {n / 2:g} and at most {n}"
-        require(n < 2 * self.honest <= 2 * n, "honest", self.honest, requirement)
-        require(1 <= self.load <= n, "load", self.load, f"must be between 1 and {n}")
-        for name in ("kappa", "beta", "delta"):
-            value = getattr(self, name)
-            require(0 <= value < math.inf, name, value, "must be finite and at least 0")
 
     @property
     def constants(self) -> tuple[float, float]:
@@ -75,12 +74,9 @@ class Bounds:
         """The error of LAD for large N, (35): β² √(κ (N − d) N / (d H (N − H))).
 
         The paper's typesetting leaves open whether the root covers κ or the whole fraction; only
-        the latter gives its threshold for d. The result is infinite without Byzantine devices.
+        the latter gives its threshold for d. It assumes Byzantine devices and no compression.
         """
         n, h, d = self.devices, self.honest, self.load
-        require(self.delta == 0, "delta", self.delta, "must be 0", "(35) assumes no compression")
-        if n == h:
-            return math.inf
         ratio = self.kappa * (n - d) * n / (d * h * (n - h))
         return self.beta**2 * math.sqrt(ratio)
 
@@ -101,3 +97,190 @@ def coverage_imbalance(devices: int, honest: int, load: int) -> float:
     """
     n, h, d = devices, honest, load
     return (n - h) * (n - d) / (d * h * (n - 1) * n)
+
+
+_PAPER = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
+_LOADS = range(1, _PAPER.devices + 1)
+
+
+class Fact(NamedTuple):
+    """A claim that is checked without training."""
+
+    claim: str
+    holds: bool
+    measured: str
+
+
+@dataclass(frozen=True, slots=True)
+class TheoryFigure:
+    """The plot of a formula, with the paper's claims and our remarks.
+
+    Args:
+        axis: The label of the x axis.
+        variable: The field of `Bounds` that varies.
+        shown: The x values that are marked with a dot.
+    """
+
+    key: str
+    title: str
+    setting: str
+    axis: str
+    variable: str
+    bounds: Sequence[Bounds]
+    shown: Sequence[float]
+    facts: Sequence[Fact]
+    remarks: Sequence[str]
+
+
+def fig2() -> TheoryFigure:
+    """The error term as a function of δ, for d = 5."""
+    values = [step / 20 for step in range(101)]
+    bounds = [replace(_PAPER, delta=value) for value in values]
+    errors = [bound.error_order() for bound in bounds]
+    holds = _increases(errors)
+    feasible = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
+    return TheoryFigure(
+        key="fig2",
+        title="The error term grows with the strength of compression",
+        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
+        axis="δ of the compressor (Definition 2)",
+        variable="delta",
+        bounds=bounds,
+        shown=[0, 0.5, 1, 2, 3, 4, 5],
+        facts=[
+            Fact(
+                "The error term falls as δ falls",
+                holds,
+                f"{errors[-1]:.4g} at δ = {values[-1]:g}, {errors[10]:.4g} at "
+                f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; "
+                f"monotone: {'yes' if holds else 'no'}",
+            ),
+            _overhead(),
+        ],
+        remarks=[
+            "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
+            f"only for δ below {feasible:.3g}. For other δ nothing is proven, which does "
+            "not mean that training fails."
+        ],
+    )
+
+
+def fig3() -> TheoryFigure:
+    """The error term as a function of d, for δ = 0.5."""
+    bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
+    errors = [bound.error_order() for bound in bounds]
+    holds = _increases(errors[::-1])
+    feasible = sum(bound.applies for bound in bounds)
+    return TheoryFigure(
+        key="fig3",
+        title="The error term falls with redundancy",
+        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
+        axis="d, gradients that each device computes",
+        variable="load",
+        bounds=bounds,
+        shown=[1, 5, 10, 20, 50, 100],
+        facts=[
+            Fact(
+                "The error term falls as d grows",
+                holds,
+                f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
+                f"{errors[-1]:.4g} at d = 100; monotone: {'yes' if holds else 'no'}",
+            ),
+            *_facts_without_compression(),
+        ],
+        remarks=[
+            "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
+            f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
+            f"{_root(bounds[-1]):.4f} and 1/N = {1 / _PAPER.devices:g}. For the others nothing is "
+            "proven, which does not mean that training fails.",
+            "With δ > 0 the error term does not vanish at d = N. That it falls like 1/√d is a "
+            "property of the bound: the exact compression error, "
+            "δ(‖µ‖² + (N − d)/(d(N − 1)) V), is at least δ‖µ‖² for every d.",
+        ],
+    )
+
+
+def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
+    """The rows of the CSV file."""
+    return [
+        {
+            figure.variable: getattr(bound, figure.variable),
+            "kappa1": bound.constants[0],
+            "kappa2": bound.constants[1],
+            "error": bound.error_order(),
+            "sqrt_kappa_kappa2": _root(bound),
+            "theorem_applies": bound.applies,
+        }
+        for bound in figure.bounds
+    ]
+
+
+def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
+    """Write the plot, its numbers and its page; return the results as JSON."""
+    title = f"Figure {figure.key[-1]}: {figure.title}"
+    write_file(out / "results.csv", to_csv(rows(figure)))
+    plot = _draw(figure)
+    plot.add_heading(title, f"Formula {figure.setting}.")
+    plot.write(out / "curves.png")
+    claims = [[x.claim, "yes" if x.holds else "**no**", x.measured] for x in figure.facts]
+    blocks = [
+        f"# {title}",
+        f"Formula {figure.setting}.",
+        f"{sum(x.holds for x in figure.facts)} of {len(claims)} claims hold.",
+        Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown(),
+        f"![{figure.title}](curves.png)",
+    ]
+    write_file(out / f"{figure.key}.md", "\n\n".join([*blocks, *figure.remarks]) + "\n")
+    for fact in () if is_quiet else figure.facts:
+        print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
+    return {"figure": figure.key, "claims": [fact._asdict() for fact in figure.facts]}
+
+
+def _draw(figure: TheoryFigure) -> StyledFigure:
+    values, errors = np.array([(row[figure.variable], row["error"]) for row in rows(figure)]).T
+    marked, color = np.isin(values, figure.shown), COLORS[3]
+    offset = 5, -13 if errors[-1] > errors[0] else 5  # labels on the concave side
+    with drawing(7.2, 3.8) as plot:
+        axes = plot.add_subplot(xlabel=figure.axis, ylabel="error term (33), κ₁√κ / √κ₂")
+        axes.plot(values, errors, "o-", color=color, markevery=marked, clip_on=False)
+        for point in zip(values[marked], errors[marked], strict=True):
+            axes.annotate(f"{point[1]:.0f}", point, offset, textcoords="offset points", color=color)
+        axes.set(xlim=(0, max(values)), ylim=(0, None))
+    return plot
+
+
+def _overhead() -> Fact:
+    """Bits per vector as a function of δ; random sparsification has δ = Q/Q̂ − 1."""
+    bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 25, 20)}
+    return Fact(
+        "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
+        _increases(list(reversed(bits.values()))),
+        "Q = 100, float32 values, entropy of the indices: "
+        + ", ".join(f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()),
+    )
+
+
+def _facts_without_compression() -> Iterator[Fact]:
+    """Compare LAD with robust aggregation without redundancy, using (35) and (36)."""
+    errors = [replace(_PAPER, load=load).simplified_error() for load in _LOADS]
+    helped = [load for load in _LOADS if errors[load - 1] < _PAPER.baseline_error()]
+    yield Fact(
+        "Without compression the error of LAD, (35), is below that of robust aggregation without "
+        "redundancy, (36), for d ≥ 3",
+        helped == list(range(3, 101)),
+        f"(35) < (36) from d = {helped[0]}; the formula gives d ≥ "
+        f"{_PAPER.smallest_useful_load():.4g}",
+    )
+    yield Fact(
+        "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
+        _increases(errors[::-1]) and errors[-1] == 0,
+        f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, {errors[-1]:g} at d = 100",
+    )
+
+
+def _root(bound: Bounds) -> float:
+    return 1 / bound.devices - bound.margin
+
+
+def _increases(values: Sequence[float]) -> bool:
+    return all(first < second for first, second in pairwise(values))

@@ -9,7 +9,7 @@ from typing import Any
 from comlad.config import require, unknown
 from comlad_deploy.files import write_file
 from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
-from comlad_lab.study.shipped.fig2_fig3 import fig2, fig3, write_theory
+from comlad_lab.study.shipped.lad_theory import fig2, fig3, write_theory
 from comlad_lab.tables import Table
 
 _THEORY = {"fig2": fig2, "fig3": fig3}
@@ -51,8 +51,11 @@ def reproduce(
     for name in figures:
         if name not in (*FIGURES, "all"):
             raise unknown("figure", name, [*FIGURES, "all"])
-    changes, options = _changes(rounds, seeds), RunOptions(jobs, hidden=as_json)
-    results = []
+    changes = Changes(seeds=seeds)
+    if rounds is not None:  # the studies that measure rates set their own rounds
+        require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
+        changes = Changes([f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"], seeds)
+    options, results = RunOptions(jobs, hidden=as_json), []
     for name in (each for each in FIGURES if each in figures or "all" in figures):
         if name in _THEORY:
             results.append(write_theory(_THEORY[name](), out / name, is_quiet=as_json))
@@ -77,14 +80,6 @@ def index_page(out: Path) -> str:
             paper = "LAD" if name.startswith("fig") else "Byz-DM21"
             rows.append([paper, f"[{title}]({name}/{name}.md)", held[0]])
     return f"{_HEAD}\n{Table(['paper', 'report', 'claims that hold'], rows, 2).to_markdown()}\n"
-
-
-def _changes(rounds: int | None, seeds: int | None) -> Changes:
-    """The overrides for all studies; those that measure rates set their own rounds."""
-    if rounds is None:
-        return Changes(seeds=seeds)
-    require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
-    return Changes([f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"], seeds)
 
 
 def study_files(figure: str, is_extended: bool) -> list[Path]:

@@ -43,12 +43,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         *(weaker(rule, f"LAD, d = 3: {rule}") for rule in ("trimmed-mean", "nnm + trimmed-mean")),
     )
     for data in axes["data"]:
-        changes = [
-            Comparison(
-                rule, accuracy[data, rule, "searched"] - accuracy[data, rule, "best default"]
-            )
-            for rule in axes["rule"]
-        ]
+        found = {x: accuracy[data, x, "searched"] for x in axes["rule"]}
+        changes = [Comparison(x, found[x] - accuracy[data, x, "best default"]) for x in found]
         stronger = sum(change.mean < -change.error for change in changes)
         milder = sum(change.mean > change.error for change in changes)
         yield Claim(

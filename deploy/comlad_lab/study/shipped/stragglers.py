@@ -32,12 +32,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         name, ratio = method.capitalize(), seconds(method) / seconds(_WAIT).clip(1e-9)
         lost = Comparison("accuracy lost, in points", final[_WAIT] - final[method], 1.0)
         yield Claim(f"{name}: within 1 point of waiting", lost)
-        sooner = Comparison(
-            "time / time of waiting",
-            ratio,
-            round(1 / speedup, 4),
-            _NEVER * bool(np.isnan(ratio).any()),
-        )
+        reason = _NEVER if np.isnan(ratio).any() else ""
+        sooner = Comparison("time / time of waiting", ratio, round(1 / speedup, 4), reason)
         yield Claim(f"{name}: at the target at least {speedup} times sooner", sooner)
         if attacks:
             lost = Comparison("accuracy lost, in points", worst(_WAIT) - worst(method), 2.0)

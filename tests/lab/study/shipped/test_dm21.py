@@ -9,8 +9,7 @@ from study_samples import made_up, result
 
 from comlad_lab.study import RunResult, read_study, study_file
 from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped.dm21 import final_gradient
-from comlad_lab.study.shipped.dm21_theory import rate, root_mean_gradient, straightness
+from comlad_lab.study.shipped.dm21 import final_gradient, rate, root_mean_gradient, straightness
 
 ROUNDS = 50
 
@@ -21,7 +20,7 @@ def verdicts(name: str, outcome: Callable[..., RunResult]) -> dict[str, bool]:
     if study.tune is not None:
         labels = {tuple(variant.labels.values())[:-1] for variant in study.variants()}
         study = study.with_choice(dict.fromkeys(labels, "γ = 0.5"))
-    return {verdict.claim.text: verdict.holds for verdict in judge(made_up(study, outcome))}
+    return {verdict.text: verdict.holds for verdict in judge(made_up(study, outcome))}
 
 
 def towards(end: float, rounds: int = ROUNDS) -> RunResult:

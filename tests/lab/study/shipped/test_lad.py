@@ -8,7 +8,6 @@ import pytest
 from study_samples import made_up, result, study_of
 
 from comlad_lab.study import Claim
-from comlad_lab.study._claims import ClaimResult
 from comlad_lab.study.shipped.lad import Losses
 
 
@@ -62,4 +61,4 @@ def test_fails_if_the_reference_did_not_decrease(directory: Path) -> None:
     found = losses(directory, a=[8, 9], b=[8, 9]).missing_decrease("a", "b", 0.1, "")
 
     assert np.isnan(found.mean)
-    assert not ClaimResult(Claim("text", found), {}).holds
+    assert not Claim("text", found).holds

@@ -1,13 +1,17 @@
 """The bounds against the values of Figs. 2 and 3, computed with another program."""
 
-import math
-
 import numpy as np
 import pytest
-from expected_errors import raises
 from samples import fresh_rng
 
-from comlad_lab.study.shipped.lad_theory import Bounds, coverage_imbalance
+from comlad_lab.study.shipped.lad_theory import (
+    Bounds,
+    TheoryFigure,
+    coverage_imbalance,
+    fig2,
+    fig3,
+    rows,
+)
 
 FIG_2 = {
     0.0: 224.9801116011,
@@ -128,26 +132,40 @@ class TestSimplifiedError:
     def test_is_0_if_every_device_computes_all_subsets(self) -> None:
         assert paper(100).simplified_error() == 0
 
-    def test_is_infinite_without_byzantine_devices(self) -> None:
-        assert Bounds(10, 10, 2, 1.0).simplified_error() == math.inf
 
-    def test_refuses_compression(self) -> None:
-        with raises("invalid-value", "delta"):
-            paper(delta=0.5).simplified_error()
+FIGURE_2 = {
+    0: 224.9801116011,
+    0.5: 799.1726941344,
+    5: 2474.1786928899,
+}
+FIGURE_3 = {
+    1: 1788.7512274640,
+    20: 398.1203293127,
+    100: 174.5323421648,
+}
 
 
 @pytest.mark.parametrize(
-    ("numbers", "key"),
-    [
-        ((1, 1, 1, 1.0), "devices"),
-        ((10, 5, 1, 1.0), "honest"),
-        ((10, 11, 1, 1.0), "honest"),
-        ((10, 8, 0, 1.0), "load"),
-        ((10, 8, 11, 1.0), "load"),
-        ((10, 8, 1, -1.0), "kappa"),
-        ((10, 8, 1, math.inf), "kappa"),
-    ],
+    ("figure", "column", "expected"),
+    [(fig2(), "delta", FIGURE_2), (fig3(), "load", FIGURE_3)],
+    ids=["fig2", "fig3"],
 )
-def test_refuses_impossible_parameters(numbers: tuple[int, int, int, float], key: str) -> None:
-    with raises("invalid-value", key):
-        Bounds(*numbers)
+def test_has_the_numbers_of_the_formula(
+    figure: TheoryFigure, column: str, expected: dict[float, float]
+) -> None:
+    found = {row[column]: row["error"] for row in rows(figure)}
+
+    for value, error in expected.items():
+        assert found[value] == pytest.approx(error, abs=1e-9)
+
+
+@pytest.mark.parametrize("figure", [fig2(), fig3()], ids=["fig2", "fig3"])
+def test_confirms_the_claims_of_the_paper(figure: TheoryFigure) -> None:
+    assert [fact.claim for fact in figure.facts if not fact.holds] == []
+
+
+def test_says_where_the_theorem_applies() -> None:
+    assert [row["delta"] for row in rows(fig2()) if row["theorem_applies"]] == [0]
+    assert not any(row["theorem_applies"] for row in rows(fig3()))
+    assert "for δ below 0.00312" in fig2().remarks[0]
+    assert "0 of the 100 points" in fig3().remarks[0]

@@ -74,8 +74,8 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
         assert Cells(results, options).table
     verdicts = judge(results)
     assert bool(verdicts) is (study.claims is not None)
-    assert len({verdict.claim.text for verdict in verdicts}) == len(verdicts)
-    assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.claim.comparisons)
+    assert len({verdict.text for verdict in verdicts}) == len(verdicts)
+    assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
 
 
 def test_robustness_covers_every_preaggregator() -> None:

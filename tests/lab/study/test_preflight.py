@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from study_samples import AXES, study_of
 
-from comlad_lab.study._confounds import confounds
+from comlad_lab.study._preflight import confounds
 from comlad_lab.study._runner import Runner, RunOptions
 
 NNM = '[axis.mixing]\nnnm = { aggregator.before = [{ kind = "nnm" }] }\n'
