@@ -69,7 +69,8 @@ def algorithms_page() -> str:
         for family, registry in REGISTRIES.items()
     }
     page = Template(Path(__file__).with_name("algorithms.md.in").read_text("utf-8"))
-    return page.substitute(sections, kappa_table=_kappa_table(), error_table=_error_table())
+    tables = {"kappa_table": _kappa_table(AGGREGATORS), "error_table": _error_table(COMPRESSORS)}
+    return page.substitute(sections | tables)
 
 
 def parameter_meanings(component: type[Any]) -> dict[str, str]:
@@ -152,26 +153,26 @@ def _escape(text: str) -> str:
     return text.replace("|", r"\|").replace("<", r"\<")
 
 
-def _kappa_table() -> str:
+def _kappa_table(registry: Registry[Any]) -> str:
     """The robustness coefficient κ of every aggregator for which one is proven."""
     settings, rows = [(100, 20), (100, 30), (20, 4)], []
-    for kind in sorted(AGGREGATORS.builtin):
-        if any(field.default is MISSING for field in fields(AGGREGATORS.builtin[kind])):
+    for kind in sorted(registry.builtin):
+        if any(field.default is MISSING for field in fields(registry.builtin[kind])):
             continue
-        if isinstance(aggregator := AGGREGATORS.read({"kind": kind}), RobustAggregator):
+        if isinstance(aggregator := registry.read({"kind": kind}), RobustAggregator):
             kappas = [aggregator.kappa(n, f) for n, f in settings]
             if any(map(math.isfinite, kappas)):
                 rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
     return Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows).to_markdown()
 
 
-def _error_table() -> str:
+def _error_table(registry: Registry[Any]) -> str:
     """The error bounds δ and α and the payload size of each compressor."""
     dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []  # as the page states
-    for kind in sorted(COMPRESSORS.builtin):
-        names = {field.name for field in fields(COMPRESSORS.builtin[kind])}
+    for kind in sorted(registry.builtin):
+        names = {field.name for field in fields(registry.builtin[kind])}
         table = {key: value for key, value in parameters.items() if key in names}
-        compressor = COMPRESSORS.read({"kind": kind, **table})
+        compressor = registry.read({"kind": kind, **table})
         if isinstance(compressor, HasErrorBounds):
             bounds = compressor.delta, compressor.alpha, compressor.payload_bits
             numbers = [bound(dimension) for bound in bounds]

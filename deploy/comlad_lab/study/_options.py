@@ -93,6 +93,7 @@ class Search(Validated):
     Args:
         budget: Attacks to try per method, in addition to every attack with default parameters.
         seeds: The number of separate seeds on which the strongest attacks are compared.
+        by: The value that attacks try to make worse, as in `Tuning`.
     """
 
     budget: NonNegativeInt = 24

@@ -12,7 +12,7 @@ from comlad_lab.study._workers import Job
 
 
 def confounds(study: Study, variants: Sequence[Variant]) -> dict[str, Variant]:
-    """Warn about labels that misdescribe how variants differ; each warning has an example."""
+    """The warnings about misleading labels, each with the first variant that it applies to."""
     found: dict[str, Variant] = {}
     for warning, variant in (*_undone_changes(study, variants), *_implied_tasks(variants)):
         found.setdefault(warning, variant)

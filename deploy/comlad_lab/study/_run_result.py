@@ -53,7 +53,7 @@ class RunResult:
         metrics: The values of each metric; NaN if not finite or not measured.
         uplink: The cumulative message bytes of all devices.
         seconds: The cumulative training time without evaluations, or the simulated time.
-        bytes: The totals by direction and layer.
+        bytes: The total bytes by direction and layer.
         overhead: The transport overhead by direction, as in summary.json.
         devices: The number of devices that participate in a round.
         bits: The payload bits per round, device and model parameter, followed by their lower bound
