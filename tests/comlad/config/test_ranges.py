@@ -4,7 +4,7 @@ from dataclasses import MISSING, dataclass, fields
 from importlib import import_module
 from math import inf, nan
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any, cast, get_type_hints
 
 import pytest
 from expected_errors import raises
@@ -69,7 +69,7 @@ def test_every_built_in_component_checks_its_ranges() -> None:
     assert ranged
     for cls, name in ranged:
         required = {each.name: 3 for each in fields(cls) if each.default is MISSING}
-        is_valid = next(predicate for key, predicate, _ in _ranges(cls) if key == name)
+        is_valid = next(predicate for key, predicate, _ in _ranges(cast("Any", cls)) if key == name)
         with raises("invalid-value", name):
             cls(**required | {name: "own.py:function" if is_valid(nan) else nan})
 
