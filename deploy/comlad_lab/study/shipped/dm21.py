@@ -71,7 +71,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         )
     worst = np.min([1 / relative[attack, _NAIVE] for attack in _ATTACKS], axis=0)
     yield Claim(
-        f"{_NAIVE} does not converge under every attack (criterion: under the worst one the final "
+        f"{_NAIVE} fails to converge under some attack (criterion: under the worst one, the final "
         f"‖∇F‖² is more than {_WITHIN:g} times the initial one)",
         Comparison("initial / final ‖∇F‖² under the worst attack", worst, 1 / _WITHIN),
     )
@@ -128,8 +128,8 @@ def batch_claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        "Ours: momentum is the reason (criterion: for Byz-EF21-SGD, which has none, the final "
-        "‖∇F‖² with one sample is more than 10 times that with all)",
+        "Ours: momentum enables small batches (criterion: without it, in Byz-EF21-SGD, the final "
+        "‖∇F‖² with one sample is more than 10 times that with all samples)",
         Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio("Byz-EF21-SGD"), 0.1),
     )
 
@@ -137,7 +137,7 @@ def batch_claims(results: StudyResults) -> Iterator[Claim]:
 def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
     """The LAD paper's claims about stateful methods, and our claim about combining both."""
     final = results.each(final_gradient)
-    lad, over_lad = "Com-LAD, d = 3", ("Byz-DM21 over LAD, d = 1", "Byz-DM21 over LAD, d = 3")
+    lad, over_lad = "Com-LAD, d = 3", ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
 
     def larger(name: str, attack: str) -> NDArray[np.float64]:
         """The factor by which redrawing the Byzantine devices increases ‖∇F‖²."""
@@ -146,7 +146,7 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
     for attack in ("SF", "ALIE"):
         yield Claim(
             "LAD paper: methods that use history suffer if the Byzantine devices are redrawn every "
-            f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 over LAD is larger than with "
+            f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 + LAD is larger than with "
             "fixed Byzantine devices)",
             *(
                 Comparison(f"‖∇F‖² of {name}, fixed / redrawn", 1 / larger(name, attack))
@@ -162,7 +162,7 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        "Ours: a stateful estimator over LAD is better than LAD alone, with fixed and with "
+        "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with "
         f"redrawn Byzantine devices (criterion: smaller final ‖∇F‖² of {over_lad[1]} than of "
         f"{lad})",
         *(
@@ -191,10 +191,10 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
         }
         for name, exponent in _EXPONENTS.items():
             slopes = np.array([_power(own, _ROUNDS) for own in reached[name].T])
-            what = f"difference from the slope, {slopes.mean():.2f}"
+            what = f"deviation of the fitted slope ({slopes.mean():.2f})"
             yield Claim(
                 f"{name} reaches ε in O(ε^{exponent:g}) rounds, {regime} (criterion: the slope of "
-                f"log T over log ε differs by less than {_TOLERANCE:g})",
+                f"log T against log ε is off by less than {_TOLERANCE:g})",
                 Comparison(what, np.abs(slopes - exponent), _TOLERANCE, _WHY_NOT),
             )
         ratios = reached[_VR] / reached[_DM21]
@@ -213,7 +213,7 @@ def _power(x: NDArray[np.float64], y: Sequence[float] | NDArray[np.float64]) -> 
 
 
 def smallest_relative_loss(run: RunResult) -> float:
-    """The minimum of F / F(x_0)."""
+    """The minimum loss, relative to the initial loss."""
     return min(run.metrics["loss"]) / run.metrics["loss"][0]
 
 
@@ -255,10 +255,10 @@ def linear_claims(results: StudyResults) -> Iterator[Claim]:
         yield Claim(
             f"{name} converges linearly at first under the PŁ condition (criterion: log F falls "
             f"along a line with R² above {_STRAIGHT:g}, the second half is at least half as steep "
-            f"as the first, and F falls below {_FALL:g} F(x_0))",
+            f"as the first, and F falls below {_FALL:g} times its initial value)",
             Comparison("1 − R²", 1 - r2[name], 1 - _STRAIGHT),
             Comparison("1 − slope of the second half / slope of the first", 1 - halves[name], 0.5),
-            Comparison("minimum of F / F(x_0)", falls[name], _FALL),
+            Comparison("minimum loss / initial loss", falls[name], _FALL),
         )
 
 
@@ -266,13 +266,13 @@ def variance_claims(results: StudyResults) -> Iterator[Claim]:
     """Check how the estimation error depends on η, and how much remains on non-IID data."""
     error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
     errors = {
-        name: np.array([error["evenly split", name, f"η = {momentum:g}"] for momentum in _MOMENTA])
+        name: np.array([error["IID", name, f"η = {momentum:g}"] for momentum in _MOMENTA])
         for name in (_DM21, _VR)
     }
     slopes = np.array([_power(np.array(_MOMENTA), own) for own in errors[_VR].T])
     yield Claim(
-        f"On evenly split data the error of the estimates of {_VR} is proportional to η "
-        "(criterion: slope of log error over log η above 0.7)",
+        f"On IID data, the estimation error of {_VR} is proportional to η "
+        "(criterion: slope of log error against log η above 0.7)",
         Comparison("1 − slope", 1 - slopes, 0.3),
     )
     yield Claim(

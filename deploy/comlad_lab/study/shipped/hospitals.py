@@ -82,12 +82,12 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         ("sign flip", "If one hospital flips signs", _HOSPITALS - 1),
         ("ALIE", "If one hospital runs ALIE", _HOSPITALS - 1),
     ):
-        common = accuracy[f"{label}, robust rule"]
+        common = accuracy[f"{label}, NNM + trimmed mean"]
         for which, reached in (
             ("average", np.mean(alone[:honest], axis=0)),
             ("best", np.max(alone[:honest], axis=0)),  # the best hospital depends on the seed
         ):
             yield Claim(
-                f"{case}, the joint model is better than the {which} honest hospital alone",
-                Comparison("accuracy alone − together", reached - common, 0.0),
+                f"{case}, the joint model beats the {which} honest hospital's local model",
+                Comparison("local − joint accuracy", reached - common, 0.0),
             )

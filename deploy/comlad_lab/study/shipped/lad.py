@@ -18,11 +18,11 @@ _TOO_FEW = (
     "the true mean."
 )
 _UNDERWEIGHTED = (
-    "Measured at x_0: with d = 1, the 20 samples with the largest gradients have about two thirds "
-    "of the sum of squared norms, but NNM gives them less than half of their weight in the mean, "
-    "and all others 1.25 times theirs."
+    "Measured at initialization: with d = 1, the 20 largest gradients account for about two "
+    "thirds of the sum of squared norms. Compared with the mean, NNM gives them less than half "
+    "the weight, and all other gradients 1.25 times the weight."
 )
-_CLOSE = "criterion: at least 90 % of DRACO's decrease of the loss"
+_CLOSE = "criterion: at least 90 % of DRACO's loss reduction"
 
 # Figure 5.
 _LOW, _HIGH = "σ_H = 0", "σ_H = 0.1"
@@ -37,20 +37,20 @@ _VA, _TGN = "Com-VA", "Com-TGN"
 _CWTM, _NNM = "Com-CWTM", "Com-CWTM-NNM"
 _LAD, _LAD_NNM = "Com-LAD-CWTM", "Com-LAD-CWTM-NNM"
 _SELECTIVE = (
-    "Measured at x_0: with d = 1, NNM and TGN suppress honest devices whose gradients are large; "
-    "of the honest devices with one of the 20 largest gradients TGN drops about half."
+    "Measured at initialization: with d = 1, NNM and TGN suppress honest devices with large "
+    "gradients. TGN drops about half of the honest gradients that are among the 20 largest."
 )
 _ZEROS = (
     "Derived: with 30 of 100 coordinates sent, a coordinate has about 30 values and 70 zeros, so "
-    "that trimming 10 at each end removes most of the values sent. Measured at x_0: the expected "
-    "step of Com-CWTM is a smaller multiple of the true mean than that of Com-VA."
+    "trimming 10 at each end removes most of the values sent. Measured at initialization: the "
+    "expected step of Com-CWTM is a smaller multiple of the true mean than that of Com-VA."
 )
 
 
 def fig4_claims(results: StudyResults) -> Iterator[Claim]:
     losses = Losses(results)
     below = losses.below
-    yield Claim("VA has a higher loss than without attack", below("no attack", "VA"))
+    yield Claim("The attack increases the loss of VA", below("no attack", "VA"))
     reasons = {"CWTM": _TOO_FEW, "CWTM-NNM": _UNDERWEIGHTED}
     yield _mean_is_worst(losses, "VA", [*_OTHERS, "DRACO"], 20, reasons)
     yield Claim("LAD-CWTM has a lower loss than CWTM", *(below(name, "CWTM") for name in _LOADS))
@@ -72,8 +72,8 @@ def fig4_claims(results: StudyResults) -> Iterator[Claim]:
         *(below("DRACO", name) for name in ["VA", *_OTHERS]),
     )
     yield Claim(
-        "DRACO removes the attack completely (criterion: its loss and that without attack differ "
-        "by a relative error below 10⁻⁶)",
+        "DRACO removes the attack completely (criterion: its loss matches the no-attack loss "
+        "to a relative error below 10⁻⁶)",
         losses.same("DRACO", "no attack", 1e-6),
     )
     yield Claim(
@@ -111,7 +111,7 @@ def fig5_claims(results: StudyResults) -> Iterator[Claim]:
         "distance on a logarithmic axis)",
         *(
             Comparison(
-                f"LAD-{rule} / {rule} at 0.1, divided by the same at 0",
+                f"LAD-{rule} / {rule} at 0.1, divided by its value at 0",
                 ratio(rule, _HIGH) / ratio(rule, _LOW),
                 reason=_ALREADY_DIFFERENT,
             )
@@ -123,7 +123,7 @@ def fig5_claims(results: StudyResults) -> Iterator[Claim]:
         "distance on a linear axis)",
         *(
             Comparison(
-                f"({rule} − LAD-{rule}) at 0 minus the same at 0.1, divided by F(x_0)",
+                f"({rule} − LAD-{rule}) at 0 minus its value at 0.1, over the initial loss",
                 (gap(rule, _LOW) - gap(rule, _HIGH)) / initial[_HIGH, rule],
                 0.0,
             )
@@ -148,7 +148,7 @@ def fig6_claims(results: StudyResults) -> Iterator[Claim]:
         ),
     )
     yield Claim(
-        "Even d = 3 yields significant gains (criterion: a decrease of the loss at least 25 % "
+        "Even d = 3 yields significant gains (criterion: the loss reduction is at least 25 % "
         "larger than without redundancy)",
         losses.less_decrease(_CWTM, _LAD, 0.8),
         losses.less_decrease(_NNM, _LAD_NNM, 0.8),
@@ -190,7 +190,7 @@ def _load_difference(results: StudyResults) -> np.ndarray:
 
 
 def relative_loss(run: RunResult) -> float:
-    """F(x_T) / F(x_0)."""
+    """Final loss / initial loss."""
     losses = run.metrics["loss"]
     return losses[-1] / losses[0]
 

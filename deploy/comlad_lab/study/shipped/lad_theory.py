@@ -159,7 +159,7 @@ def fig2() -> TheoryFigure:
         ],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
-            f"only for δ below {feasible:.3g}. For other δ nothing is proven, which does "
+            f"only for δ below {feasible:.3g}. For larger δ there is no guarantee, which does "
             "not mean that training fails."
         ],
     )
@@ -175,7 +175,7 @@ def fig3() -> TheoryFigure:
         key="fig3",
         title="The error term falls with redundancy",
         setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
-        axis="d, gradients that each device computes",
+        axis="d (gradients per device)",
         variable="load",
         bounds=bounds,
         shown=[1, 5, 10, 20, 50, 100],
@@ -191,9 +191,9 @@ def fig3() -> TheoryFigure:
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
             f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
-            f"{_root(bounds[-1]):.4f} and 1/N = {1 / _PAPER.devices:g}. For the others nothing is "
-            "proven, which does not mean that training fails.",
-            "With δ > 0 the error term does not vanish at d = N. That it falls like 1/√d is a "
+            f"{_root(bounds[-1]):.4f} and 1/N = {1 / _PAPER.devices:g}. The other points have no "
+            "guarantee, which does not mean that training fails.",
+            "With δ > 0 the error term does not vanish at d = N. Its 1/√d decay is only a "
             "property of the bound: the exact compression error, "
             "δ(‖µ‖² + (N − d)/(d(N − 1)) V), is at least δ‖µ‖² for every d.",
         ],

@@ -19,5 +19,5 @@ def claims(results: StudyResults) -> Iterator[Claim]:
             loss = np.mean(alone[:honest], axis=0) - accuracy[f"{label}, ε = {epsilon}"]
             yield Claim(
                 f"ε = {epsilon}: joint training beats training alone{case}",
-                Comparison("accuracy alone − together", loss, 0.0),
+                Comparison("local − joint accuracy", loss, 0.0),
             )

@@ -31,13 +31,13 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     for method in (x for x in results.study.axes["method"] if x.startswith(_CACHE)):
         name, ratio = method.capitalize(), seconds(method) / seconds(_WAIT).clip(1e-9)
         lost = Comparison("accuracy lost, in points", final[_WAIT] - final[method], 1.0)
-        yield Claim(f"{name}: within 1 point of waiting", lost)
+        yield Claim(f"{name}: accuracy is within 1 point of waiting for all", lost)
         reason = _NEVER if np.isnan(ratio).any() else ""
-        sooner = Comparison("time / time of waiting", ratio, round(1 / speedup, 4), reason)
-        yield Claim(f"{name}: at the target at least {speedup} times sooner", sooner)
+        sooner = Comparison("time relative to waiting", ratio, round(1 / speedup, 4), reason)
+        yield Claim(f"{name}: reaches the target at least {speedup} times sooner", sooner)
         if attacks:
             lost = Comparison("accuracy lost, in points", worst(_WAIT) - worst(method), 2.0)
-            yield Claim(f"{name}: within 2 points of waiting under the worst attack", lost)
+            yield Claim(f"{name}: worst-case accuracy is within 2 points of waiting for all", lost)
 
 
 def rate_claims(results: StudyResults) -> Iterator[Claim]:
@@ -51,4 +51,4 @@ def sampling_claims(results: StudyResults) -> Iterator[Claim]:
     """Compare cached updates with synchronous rounds under client sampling."""
     final = results.each(_final)
     gain = final[_CACHE, "IPM"] - final["synchronous", "IPM"]
-    yield Claim("Under IPM, caching is worse", Comparison("accuracy gained, in points", gain, 0))
+    yield Claim("Caching lowers accuracy under IPM", Comparison("change, in points", gain, 0))

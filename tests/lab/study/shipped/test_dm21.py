@@ -76,7 +76,7 @@ class TestAttacks:
 
         held = {text.partition(" (")[0]: holds for text, holds in found.items()}
         assert held["Byz-DM21 converges to a neighborhood under every attack"]
-        assert held["naive SGD does not converge under every attack"]
+        assert held["naive SGD fails to converge under some attack"]
 
 
 @pytest.mark.parametrize("as_claimed", [True, False])
@@ -114,7 +114,7 @@ def norms(values: Sequence[float]) -> RunResult:
 
 def test_redrawn_devices_hurt_methods_with_history() -> None:
     def outcome(method: str, attack: str, devices: str, seed: int) -> RunResult:
-        hurt = "over LAD" in method and attack == "SF" and devices == "redrawn"
+        hurt = "+ LAD" in method and attack == "SF" and devices == "redrawn"
         return norms([2.0 if hurt else 1.0] * 20)
 
     sign_flip, alie, stateless, over_lad = verdicts("dm21-redrawn", outcome).values()
