@@ -40,6 +40,7 @@ from comlad.config._ranges import (
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
+    PositiveInt32,
     Probability,
     Validated,
 )
@@ -63,6 +64,7 @@ __all__ = [
     "PeerIdentity",
     "PositiveFloat",
     "PositiveInt",
+    "PositiveInt32",
     "Probability",
     "Registry",
     "Validated",

@@ -8,6 +8,7 @@ from typing import Annotated, Any, cast, get_args
 from comlad.config._checks import require
 
 PositiveInt = Annotated[int, lambda x: x >= 1, "must be at least 1"]
+PositiveInt32 = Annotated[int, lambda x: 1 <= x < 2**31, "must be from 1 to 2^31 − 1"]
 NonNegativeInt = Annotated[int, lambda x: x >= 0, "must be at least 0"]
 FiniteFloat = Annotated[float, isfinite, "must be a finite number"]
 PositiveFloat = Annotated[float, lambda x: 0 < x < inf, "must be a positive number"]

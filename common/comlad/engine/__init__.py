@@ -43,7 +43,6 @@ from comlad.engine._plan import (
     RoundPlan,
     ServerState,
     UpdateCache,
-    draw_tasks,
     plan_round,
 )
 from comlad.engine._replies import Replies, read_buffers
@@ -98,7 +97,6 @@ __all__ = [
     "device_group",
     "device_messages",
     "draw_participants",
-    "draw_tasks",
     "is_omniscient",
     "overheard",
     "plan_round",

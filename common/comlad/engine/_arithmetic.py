@@ -38,12 +38,7 @@ _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas"
 
 @dataclass(frozen=True, slots=True)
 class Arithmetic:
-    """The arithmetic of a process.
-
-    Args:
-        fingerprint: From `ArithmeticProbe.fingerprint`; empty if it is unknown.
-        build: From `describe_build`, for people to read.
-    """
+    """The `ArithmeticProbe.fingerprint` of a process, if known, and its `describe_build`."""
 
     fingerprint: bytes = b""
     build: str = ""
@@ -51,12 +46,7 @@ class Arithmetic:
 
 @dataclass(frozen=True, slots=True)
 class ArithmeticProbe:
-    """Computes a gradient at a fixed model on fixed samples, as a device does in a round.
-
-    Args:
-        problem: The problem of the run.
-        local: The local update in this process. Two steps of its optimizer are included.
-    """
+    """Computes a gradient at a fixed model on fixed samples, and two local optimizer steps."""
 
     problem: Problem
     local: LocalUpdate
@@ -75,8 +65,8 @@ class ArithmeticProbe:
         try:
             with np.errstate(all="ignore"):
                 gradient = self._gradient(subset)
-                if self.local.optimizer is not None:
-                    gradient = np.append(gradient, _two_steps(self.local.optimizer, gradient.dtype))
+                if (optimizer := self.local.settings.optimizer) is not None:
+                    gradient = np.append(gradient, _two_steps(optimizer, gradient.dtype))
         except Exception:  # a custom problem need not accept every model
             logger.debug("could not compute the arithmetic fingerprint", exc_info=True)
             return b""

@@ -4,12 +4,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import count
 from typing import Any, Literal, cast
 
 import numpy as np
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
-from comlad.compression import Compressor, Draws, Payload, chain_stages, matches_its_bytes
+from comlad.compression import Draws, Payload, chain_stages, matches_its_bytes
 from comlad.config import has_shortcut, require
 from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
 from comlad.engine._devices import Devices, byzantine_devices, draw_participants
@@ -51,10 +52,7 @@ class AttackOptions:
 class Secrets:
     """The knowledge of an omniscient attacker, which suffices to compute every honest update.
 
-    Args:
-        seed: The seed of the run.
-        devices: The [devices] table.
-        load_objective: Reads the data of all devices from its source.
+    `load_objective` reads the data of all devices from its source.
     """
 
     seed: int
@@ -85,10 +83,9 @@ class Secrets:
         has_keys = all(self.keys[device] == key for device, key in keys.items())
         require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
         if not self.devices.redraw and (honest := keys.keys() - self.always_byzantine):
-            message = (
-                f"device {min(honest)} is honest in this experiment; run it with comlad-device"
-            )
-            raise ConfigError(message, key="devices.byzantine", code="mismatch")
+            message = f"device {min(honest)} is honest in this experiment"
+            fix = "run it with comlad-device"
+            raise ConfigError(f"{message}; {fix}", key="devices.byzantine", code="mismatch")
 
 
 def device_group(
@@ -98,14 +95,9 @@ def device_group(
     options: AttackOptions | None = None,
     secrets: Secrets | None = None,
 ) -> DeviceGroup:
-    """Create the devices of a process.
+    """Create the devices of a process, given their random keys by id and in slot order.
 
-    Args:
-        method: The stages that the devices run.
-        keys: The random key of each device, by id and in slot order.
-        attack: The attack of the Byzantine devices; None if all are honest.
-        options: Where and when the attack applies.
-        secrets: Tells who is Byzantine in each round. Without it, all these devices always attack.
+    All are honest without an `attack`. Without `secrets`, all are Byzantine in every round.
 
     Raises:
         ConfigError: An omniscient attacker cannot read the data of all devices.
@@ -143,7 +135,6 @@ def with_cache_view(
     """Show a group's omniscient attack the cached updates instead of this round's honest updates.
 
     Args:
-        group: A group for which `is_omniscient` holds.
         states: The states of the `overheard` devices after their cached updates.
         staleness: The staleness of each honest cached update, in ascending order of device id.
     """
@@ -224,20 +215,18 @@ class _Attacker:
         return replace(self.method, local=replace(local, objective=objective))
 
 
+@dataclass(eq=False)
 class _AttackedRound(Interceptor):
-    """Applies an attack to one round of a group."""
+    """Applies an attack to one round of a group; see `with_cache_view` for `cached`."""
 
-    def __init__(
-        self,
-        attacker: _Attacker,
-        group: DeviceGroup,
-        plan: Assignment,
-        states: DeviceStates,
-        cached: HonestVectors | None = None,
-    ) -> None:
-        self._cached = cached
-        self._attacker, self._group, self._plan, self._states = attacker, group, plan, states
-        secrets = attacker.secrets
+    attacker: _Attacker
+    group: DeviceGroup
+    plan: Assignment
+    states: DeviceStates
+    cached: HonestVectors | None = None
+
+    def __post_init__(self) -> None:
+        attacker, group, plan, secrets = self.attacker, self.group, self.plan, self.attacker.secrets
         self._byzantine = {*group.devices} if secrets is None else secrets.byzantine(plan.round)
         self._active = {
             device
@@ -250,13 +239,13 @@ class _AttackedRound(Interceptor):
     ) -> LocalResult:
         self._batch = batch
         byzantine = sorted(self._byzantine)
-        if not self._attacker.poisons_data or self._active.isdisjoint(self._group.devices):
+        if not self.attacker.poisons_data or self._active.isdisjoint(self.group.devices):
             return local(batch, states)
         objectives = [
-            self._attacker.poisoned(local.objective, byzantine.index(device), len(byzantine))
+            self.attacker.poisoned(local.objective, byzantine.index(device), len(byzantine))
             if device in self._active
             else local.objective
-            for device in self._group.devices
+            for device in self.group.devices
         ]
         results: dict[int, Any] = {}
         for objective in {id(each): each for each in objectives}.values():
@@ -268,96 +257,76 @@ class _AttackedRound(Interceptor):
         return list(gradients), trained
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
-        if self._attacker.target != "update":
+        if self.attacker.target != "update":
             return vectors
         attacked = self._attack(vectors, vectors)
-        return [*map(attacked.get, range(len(vectors)), vectors)]
+        return [*map(attacked.get, count(), vectors)]
 
     def messages(
         self, residuals: Sequence[Message], payloads: list[Payload | None]
     ) -> list[Payload | None]:
-        if self._attacker.target != "message":
+        if self.attacker.target != "message":
             return payloads
         attacked = self._attack(cast("Sequence[Vector]", residuals), payloads)
-        return self._group.compress(
-            self._plan, [*map(attacked.get, range(len(payloads)), payloads)]
-        )
+        return self.group.compress(self.plan, [*map(attacked.get, count(), payloads)])
 
     def _attack(self, honest: Sequence[Vector], visible: Sequence[Message]) -> dict[int, Message]:
         """The messages of the Byzantine slots.
 
-        Args:
-            honest: The vector that each slot would compress if it were honest, shape (width,).
-            visible: The form of these vectors that an omniscient attack sees.
+        `honest` has the vector that each slot would compress if it were honest, and `visible` the
+        form of these vectors that an omniscient attack sees.
         """
-        attacker, secrets = self._attacker, self._attacker.secrets
+        attacker, secrets = self.attacker, self.attacker.secrets
         # A device that attacks only in other rounds still updates its attack state.
         is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
         devices = self._byzantine if attacker.has_state else self._active
         slots = {
             slot: device
-            for slot, device in enumerate(self._group.devices)
+            for slot, device in enumerate(self.group.devices)
             if is_redrawn or device in devices
         }
         if attacker.factor is not None:
             return {slot: attacker.factor * honest[slot] for slot in slots}
         others = self._others(honest, visible)
         try:
-            return self._apply(self._views(slots, honest, others))
+            return self._apply(slots, honest, others)
         except ConfigError:
-            if self._cached is None or secrets is None:
+            if self.cached is None or secrets is None:
                 raise
         # Some attacks require an honest majority. Repeat the cached updates until the cache fills.
         rows = np.arange(secrets.devices.count - secrets.devices.byzantine_count) % len(others)
-        return self._apply(self._views(slots, honest, HonestVectors(lambda: others[rows])))
-
-    def _apply(self, views: Sequence[tuple[int, View]]) -> dict[int, Message]:
-        attacker = self._attacker
-        messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
-        for slot, view in views:
-            try:
-                if view.device in self._active:
-                    messages[slot] = _checked(attacker.attack, view, self._plan.mask_key(slot))
-                if attacker.has_state:
-                    stateful = cast("StatefulAttack", attacker.attack)
-                    attack_states[view.device] = stateful.next_state(view)
-            except ComladError:
-                raise
-            except Exception as error:
-                raise AttackError(view.device, describe_exception(error)) from error
-        self.attack_states = attack_states
-        return messages
+        return self._apply(slots, honest, HonestVectors(lambda: others[rows]))
 
     def _others(self, own: Sequence[Vector], visible: Sequence[Message]) -> HonestVectors:
         """The honest vectors that the attack sees; its own stand in for an empty cache."""
-        if self._cached is not None:
-            return self._cached if self._cached.staleness else HonestVectors(partial(np.array, own))
-        attacker = self._attacker
+        if self.cached is not None:
+            return self.cached if self.cached.staleness else HonestVectors(partial(np.array, own))
+        attacker = self.attacker
         simulate: Callable[[], Vector] = partial(self._honest_vectors, visible)
         if attacker.is_omniscient and attacker.secrets and attacker.method.state.on_devices:
             simulate = partial(np.asarray, simulate())  # simulated states must follow every round
         return HonestVectors(simulate)
 
-    def _views(
+    def _apply(
         self, slots: Mapping[int, int], honest: Sequence[Vector], others: HonestVectors
-    ) -> list[tuple[int, View]]:
-        attacker, plan, method = self._attacker, self._plan, self._group.method
-        secrets, permutation, keys = attacker.secrets, plan.permutation, self._group.keys
+    ) -> dict[int, Message]:
+        """Show each slot's view to the attack; `slots` maps the slots to device ids."""
+        attacker, plan, method = self.attacker, self.plan, self.group.method
+        secrets, permutation, keys = attacker.secrets, plan.permutation, self.group.keys
         if permutation is None and secrets is not None:
-            _, permutation = draw_tasks(
-                method.coding, method.device_count, secrets.seed, plan.round
-            )
+            _, permutation = draw_tasks(method, secrets.seed, plan.round)
         compressors = method.compressors(plan.full_round, plan.starts_fresh())
         participants = None if secrets is None else secrets.devices.participants
-        if self._cached is not None and secrets is not None:
+        if self.cached is not None and secrets is not None:
             participants = len(others) + secrets.devices.byzantine_count
 
-        def compress(compressor: Compressor, slot: int, vector: Vector) -> Payload:
+        def compress(slot: int, vector: Vector) -> Payload:
             rng = partial(device_generator, keys[slot], Purpose.COMPRESSION, plan.round)
-            return compressor.compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
+            return compressors[slot].compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
 
-        def view(slot: int, device: int) -> View:
-            return View(
+        messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
+        for slot, device in slots.items():
+            view = View(
                 honest=honest[slot],
                 round=plan.round,
                 device=device,
@@ -370,15 +339,24 @@ class _AttackedRound(Interceptor):
                 load_objective=lambda: attacker.full_method.local.update_objective,
                 coding=method.coding,
                 compressor=compressors[slot],
-                compress=partial(compress, compressors[slot], slot),
+                compress=partial(compress, slot),
                 generator=partial(device_generator, keys[slot], Purpose.ATTACK, plan.round),
                 honest_vectors=others,
-                state=self._states.get(device, NO_STATE).attack,
+                state=self.states.get(device, NO_STATE).attack,
                 samples=self._batch.samples_of(slot),
                 participants=participants,
             )
-
-        return [(slot, view(slot, device)) for slot, device in slots.items()]
+            try:
+                if device in self._active:
+                    messages[slot] = _checked(attacker.attack, view, plan.mask_key(slot))
+                if attacker.has_state:
+                    attack_states[device] = cast("StatefulAttack", attacker.attack).next_state(view)
+            except ComladError:
+                raise
+            except Exception as error:
+                raise AttackError(device, describe_exception(error)) from error
+        self.attack_states = attack_states
+        return messages
 
     def _honest_vectors(self, visible: Sequence[Message]) -> Vector:
         """The vectors of all honest participants in order of id, shape (H, width).
@@ -386,7 +364,7 @@ class _AttackedRound(Interceptor):
         Devices in other processes are simulated as if they took all local steps, and all their
         replies were accepted. A device of this group is simulated only if it has not done so.
         """
-        attacker, secrets, method = self._attacker, self._attacker.secrets, self._group.method
+        attacker, secrets, method = self.attacker, self.attacker.secrets, self.group.method
         if secrets is None:
             message = f"the attack uses the honest devices' updates; {_NEEDS_EXPERIMENT}"
             raise ConfigError(message, key="attack", code="missing")
@@ -396,14 +374,14 @@ class _AttackedRound(Interceptor):
                 "class, so that the honest devices' state is simulated in every round"
             )
             raise ConfigError(message, key="attack", code="missing")
-        steps = zip(self._group.devices, self._plan.steps or (), strict=False)
+        steps = zip(self.group.devices, self.plan.steps or (), strict=False)
         slow = {device for device, taken in steps if len(taken) < method.local.settings.steps}
         known = {
             device: message
-            for device, message in zip(self._group.devices, visible, strict=True)
-            if self._states.get(device, NO_STATE).simulated is None and device not in slow
+            for device, message in zip(self.group.devices, visible, strict=True)
+            if self.states.get(device, NO_STATE).simulated is None and device not in slow
         }
-        drawn = draw_participants(secrets.devices, secrets.seed, self._plan.round)
+        drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
         participants = range(method.device_count) if drawn is None else drawn
         skipped = known.keys() | secrets.always_byzantine
         if others := [device for device in participants if device not in skipped]:
@@ -418,17 +396,15 @@ class _AttackedRound(Interceptor):
 
     def _simulate(self, devices: list[int], secrets: Secrets) -> Sequence[Message]:
         """Run honest devices with their own keys and simulated states, and update these states."""
-        method, plan = self._attacker.full_method, self._plan
-        tasks, permutation = draw_tasks(
-            method.coding, method.device_count, secrets.seed, plan.round
-        )
+        method, plan = self.attacker.full_method, self.plan
+        tasks, permutation = draw_tasks(method, secrets.seed, plan.round)
         if plan.permutation is not None:  # a hook may have reassigned subsets
             permutation = plan.permutation
         unknown: dict[str, Any] = {"subsets": None, "mask_keys": (), "last_accepted": None}
         plan = replace(plan, tasks=tasks[devices], permutation=permutation, steps=None, **unknown)
         group = DeviceGroup(method, tuple(devices), tuple(secrets.keys[i] for i in devices))
-        before = [self._states.get(device, NO_STATE).as_simulated for device in devices]
-        listener = _Listener(stops=self._attacker.target == "update")
+        before = [self.states.get(device, NO_STATE).as_simulated for device in devices]
+        listener = _Listener(stops=self.attacker.target == "update")
         result = run_devices(group, plan, before, listener)
         states = map(result.state_after, range(len(devices)), result.payloads)
         self.simulated = dict(zip(devices, states, strict=True))

@@ -60,13 +60,9 @@ _HONEST = Interceptor()
 
 @dataclass(frozen=True, eq=False)
 class DeviceGroup:
-    """The devices of one process.
+    """The devices of one process, with their ids and random keys by slot.
 
-    Args:
-        method: The stages that they run.
-        devices: The id of the device in each slot.
-        keys: The random key of each device.
-        attacker: Creates the interceptor of a round, given the states before it.
+    `attacker` creates the interceptor of a round, given the states before it.
     """
 
     method: DeviceMethod
@@ -116,7 +112,6 @@ class DeviceRound(NamedTuple):
     """The intermediate results of a round, with one entry per slot.
 
     Args:
-        method: The stages that produced them.
         gradients: The results of the local update.
         residuals: The inputs of the compressor.
         payloads: The compressed messages; None if a device sends no reply.
@@ -183,10 +178,9 @@ def device_messages(
     result = run_devices(group, assignment, before, interceptor)
     sent = list(map(result.state_after, count(), result.payloads))
     payloads = interceptor.messages(result.residuals, result.payloads)
+    all_steps = group.method.local.settings.steps
     for slot, steps in enumerate(assignment.steps or ()):
-        if (payload := payloads[slot]) is not None and len(
-            steps
-        ) < group.method.local.settings.steps:
+        if (payload := payloads[slot]) is not None and len(steps) < all_steps:
             payloads[slot] = replace(payload, steps=len(steps))
     for slot, local in enumerate(result.gradients if len(assignment.buffers) else ()):
         # An attack may have chosen the buffers of its payload.

@@ -7,7 +7,7 @@ from math import comb, inf
 from typing import Literal
 
 from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, tolerated_count
-from comlad.config import require
+from comlad.config import NonNegativeInt, PositiveFloat, PositiveInt32, Validated, require
 from comlad.rng import Stream, run_generator
 
 # With partial participation, f is chosen so that a round has more attackers than f with a
@@ -20,7 +20,7 @@ SHORTEST_DEADLINE_S, SILENCE_S, COMPUTATION_FACTOR = 10.0, 60.0, 10
 
 
 @dataclass(frozen=True, slots=True)
-class Devices:
+class Devices(Validated):
     """The [devices] table.
 
     Args:
@@ -63,15 +63,15 @@ class Devices:
         directory: The working directory of `command` (default: that of the experiment file).
     """
 
-    count: int
+    count: PositiveInt32
     byzantine: int | tuple[int, ...] = 0
     redraw: bool = False
     tolerate: int | float | None = None
-    deadline_s: float | None = None
-    min_bytes_per_s: float = 1000.0
+    deadline_s: PositiveFloat | None = None
+    min_bytes_per_s: PositiveFloat = 1000.0
     quorum: int | None = None
     too_few: Literal["repeat", "stop", "skip"] = "repeat"
-    repeats: int = 10
+    repeats: NonNegativeInt = 10
     missing: Literal["late", "fault"] = "late"
     per_round: int | None = None
     samples: tuple[int, ...] | None = None
@@ -83,10 +83,10 @@ class Devices:
     directory: str | None = None
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         count, byzantine, f = self.count, self.byzantine, self.byzantine_count
         wait_s = self.final_wait_s
         require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
-        require(1 <= count < 2**31, "count", count, "must be from 1 to 2^31 − 1")
         if isinstance(byzantine, tuple):
             are_ids = len(set(byzantine)) == f and all(0 <= i < count for i in byzantine)
             require(are_ids, "byzantine", byzantine, f"must be distinct ids from 0 to {count - 1}")
@@ -101,13 +101,8 @@ class Devices:
         require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
         drawn, quorum = self.participants, self.quorum
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
-        is_valid = self.deadline_s is None or 0 < self.deadline_s < inf
-        require(is_valid, "deadline_s", self.deadline_s, "must be positive")
-        rate = self.min_bytes_per_s
-        require(0 < rate < inf, "min_bytes_per_s", rate, "must be positive")
         is_valid = quorum is None or 1 <= quorum <= drawn
         require(is_valid, "quorum", quorum, f"must be from 1 to {drawn}")
-        require(self.repeats >= 0, "repeats", self.repeats, "must be at least 0")
         staleness, grace = self.max_staleness, self.grace
         require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
         require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
@@ -174,7 +169,9 @@ class Devices:
 
     def probability_of_more(self, byzantine: int) -> float:
         """The probability that a round draws more than this number of the f attackers."""
-        return _probability_of_more(self.count, self.tolerated, self.aggregated, byzantine)
+        count, f, drawn = self.count, self.tolerated, self.aggregated
+        more = range(byzantine + 1, min(f, drawn) + 1)
+        return sum(comb(f, i) * comb(count - f, drawn - i) for i in more) / comb(count, drawn)
 
 
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
@@ -225,13 +222,6 @@ def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
     return 0
 
 
-def _probability_of_more(count: int, f: int, drawn: int, byzantine: int) -> float:
-    """The upper tail of the hypergeometric distribution."""
-    drawn_byzantine = range(byzantine + 1, min(f, drawn) + 1)
-    ways = sum(comb(f, i) * comb(count - f, drawn - i) for i in drawn_byzantine)
-    return ways / comb(count, drawn)
-
-
 def process_groups(
     devices: Devices, seed: int, per_process: int
 ) -> tuple[tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...]]:
@@ -240,14 +230,12 @@ def process_groups(
     With `redraw` any device may become Byzantine. All devices then run comlad-byzantine, which
     attacks only in the rounds for which they are drawn.
     """
-    if devices.redraw and devices.byzantine_count:
-        honest: Sequence[int] = ()
-        byzantine: Sequence[int] = range(devices.count)
-    else:
-        drawn = byzantine_devices(devices, seed)
-        honest = [device for device in range(devices.count) if device not in drawn]
-        byzantine = sorted(drawn)
-    return _chunks(honest, per_process), _chunks(byzantine, per_process)
+    everyone = frozenset(range(devices.count))
+    is_redrawn = devices.redraw and devices.byzantine_count
+    byzantine = everyone if is_redrawn else byzantine_devices(devices, seed)
+    return _chunks(sorted(everyone - byzantine), per_process), _chunks(
+        sorted(byzantine), per_process
+    )
 
 
 def _chunks(ids: Sequence[int], size: int) -> tuple[tuple[int, ...], ...]:

@@ -9,13 +9,8 @@ class GracePeriod:
     """A multiple of the upper median of the devices' latest reply times.
 
     A device that has never replied counts as infinitely slow. Attackers are a minority, so they can
-    move the median only between the reply times of honest devices.
-
-    Args:
-        factor: [devices] grace; None if rounds wait for all replies.
-
-    Attributes:
-        seconds: The length of the open round's grace period; infinite while it is unknown.
+    move the median only between the reply times of honest devices. `seconds` is infinite while the
+    median is unknown, and without a factor.
     """
 
     def __init__(self, factor: float | None) -> None:

@@ -1,7 +1,7 @@
 """Hooks: features that observe rounds, such as audits, without being a stage of the method."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
@@ -63,14 +63,9 @@ class RoundHook:
         return HookState({}, {})
 
 
-class DeviceHook(Protocol):
-    """The device's half of a hook, which may append a trailer to each reply."""
-
-    def __call__(
-        self,
-        devices: Sequence[int],
-        payloads: Sequence[Payload | None],
-        before: Mapping[int, Any],
-        after: Mapping[int, Any],
-    ) -> list[Payload | None]:
-        """Return the payloads to send, given each `DeviceState` before and after the round."""
+# The device's half of a hook. Given the ids, the payloads, and each `DeviceState` before and after
+# the round, it returns the payloads to send, to which it may append a trailer.
+DeviceHook = Callable[
+    [Sequence[int], Sequence[Payload | None], Mapping[int, Any], Mapping[int, Any]],
+    list[Payload | None],
+]

@@ -10,10 +10,13 @@ from numpy.typing import NDArray
 
 from comlad.coding import Coding
 from comlad.estimators import StateVectors, Vector
-from comlad.method import Method, SentModel, Steps
+from comlad.method import DeviceMethod, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
 from comlad.rng import Stream, run_generator
 from comlad.steps import StepState
+
+_Indices = NDArray[np.intp]
+_Ids = tuple[int, ...]
 
 
 class LastAccepted(NamedTuple):
@@ -63,7 +66,7 @@ class ServerState:
         round: t, the number of closed rounds.
         model: x_t, with the type of the problem's gradients and shape (Q,).
         estimator_states: The server's estimator state by device id, such as g_i of Byz-DM21.
-        last_accepted: The last accepted reply by device id; empty for stateless methods.
+        last_accepted: By device id; empty for stateless methods.
         aggregate: g_{t−1}, shape (Q,); None before the first step, or if no stage needs it.
         aggregator_state: The state of the aggregator stage, such as a decoder's suspects.
         step_state: The state of the server optimizer, such as its momentum.
@@ -87,8 +90,8 @@ class ServerState:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Plan:
-    """The contents of a round's broadcast, with one row per device.
+class Assignment:
+    """The part of a round's plan that one device process receives, with one row per device.
 
     Args:
         round: t.
@@ -101,6 +104,8 @@ class _Plan:
         mask_keys: The key of each device's own mask, or empty.
         full_round: If true, devices use all their samples instead of a minibatch.
         last_accepted: Each device's last accepted reply; None if devices keep no state.
+        slots: The position in the process of each row's device; None if all participate.
+        steps: The local steps of each row's device; None if all take all K. They are not sent.
         max_staleness: The number of later rounds in which a reply may still count.
         buffers: The model's buffers, shape (B,).
     """
@@ -108,17 +113,19 @@ class _Plan:
     round: int
     plan_id: int
     model: Vector
-    permutation: NDArray[np.intp] | None
-    tasks: NDArray[np.intp]
-    subsets: NDArray[np.intp] | None = None
+    permutation: _Indices | None
+    tasks: _Indices
+    subsets: _Indices | None = None
     common_mask_key: bytes = b""
     mask_keys: tuple[bytes, ...] = ()
     full_round: bool = False
     last_accepted: tuple[LastAccepted, ...] | None = None
-    max_staleness: int = field(default=0, kw_only=True)
-    buffers: Vector = field(default_factory=lambda: NO_BUFFERS, kw_only=True)
+    slots: tuple[int, ...] | None = None
+    steps: Sequence[Steps] | None = None
+    max_staleness: int = 0
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
 
-    def task_subsets(self, coding: Coding) -> NDArray[np.intp]:
+    def task_subsets(self, coding: Coding) -> _Indices:
         """The subsets of each device's task, shape (rows, d)."""
         if self.subsets is not None:
             return self.subsets
@@ -135,27 +142,13 @@ class _Plan:
             return [False] * len(self.tasks)
         return [not accepted.next_round for accepted in self.last_accepted]
 
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Assignment(_Plan):
-    """The part of a round's plan that one device process receives.
-
-    Args:
-        slots: The position in the process of each row's device; None if all its devices
-            participate.
-        steps: The local steps of each row's device; None if all take all K. They are not sent.
-    """
-
-    slots: tuple[int, ...] | None = None
-    steps: Sequence[Steps] | None = None
-
     def with_steps(self, counts: Sequence[int], most: int) -> "Assignment":
         """Give each row's device a fixed number of local steps, where 0 means all `most`."""
         return replace(self, steps=[range(k or most) for k in counts]) if any(counts) else self
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class RoundPlan(_Plan):
+class RoundPlan(Assignment):
     """The plan for all N devices; row i belongs to device i.
 
     Args:
@@ -165,7 +158,7 @@ class RoundPlan(_Plan):
         omits_identity: If true, the permutation is not sent while it is the identity.
     """
 
-    participants: tuple[int, ...] | None = None
+    participants: _Ids | None = None
     sent: SentModel | None = None
     checksum: int | None = None
     omits_identity: bool = False
@@ -199,10 +192,7 @@ class RoundPlan(_Plan):
 
 
 def plan_round(
-    method: Method,
-    state: ServerState,
-    participants: tuple[int, ...] | None = None,
-    max_staleness: int = 0,
+    method: Method, state: ServerState, participants: _Ids | None = None, max_staleness: int = 0
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = run_generator(method.seed, Stream.PLAN, state.round)
@@ -213,6 +203,9 @@ def plan_round(
     full_round = method.draw_full_round(rng, bool(state.last_accepted))
     model, checksum = method.downlink.broadcast(state.model, state.sent, state.round)
     permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn)
+    accepted, none = None, LastAccepted()
+    if method.state.on_devices:
+        accepted = tuple([state.last_accepted.get(i, none) for i in range(method.device_count)])
     return RoundPlan(
         round=state.round,
         plan_id=plan_id,
@@ -223,7 +216,7 @@ def plan_round(
         common_mask_key=common_mask_key,
         mask_keys=mask_keys,
         full_round=full_round,
-        last_accepted=_last_accepted(method, state),
+        last_accepted=accepted,
         max_staleness=max_staleness,
         buffers=state.buffers,
         participants=participants,
@@ -233,20 +226,11 @@ def plan_round(
     )
 
 
-def draw_tasks(
-    coding: Coding, devices: int, seed: int, round: int
-) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
     """Draw T and p_t of a round exactly as `plan_round` does; both have shape (N,)."""
-    return coding.draw(devices, run_generator(seed, Stream.PLAN, round))
+    return method.coding.draw(method.device_count, run_generator(seed, Stream.PLAN, round))
 
 
-def _last_accepted(method: Method, state: ServerState) -> tuple[LastAccepted, ...] | None:
-    if not method.state.on_devices:
-        return None
-    none = LastAccepted()
-    return tuple([state.last_accepted.get(i, none) for i in range(method.device_count)])
-
-
-def _contains(ascending: tuple[int, ...], device: int) -> bool:
+def _contains(ascending: _Ids, device: int) -> bool:
     position = bisect_left(ascending, device)
     return ascending[position : position + 1] == (device,)

@@ -50,33 +50,23 @@ class TooFew(NamedTuple):
     code: ErrorCode = "too-few-replies"
 
 
-class _Exclusion(NamedTuple):
-    """`first_round` is None for a revoked certificate, which a new certificate replaces."""
-
-    reason: str
-    first_round: int | None = None
-
-
 class Roster:
-    """Tracks the devices of a run across rounds.
-
-    Args:
-        devices: The [devices] table.
-        seed: The seed from which participants are drawn.
-        aggregator: The stage whose limits determine the quorum and f.
+    """Tracks the devices of a run across rounds. The aggregator's limits determine f.
 
     Attributes:
+        banned: The reason why each banned device is excluded for the rest of the run.
         weigh: Turns sample counts into weights; None if replies are unweighted.
         samples: The first sample count that each device claimed; empty without weights.
         last_excluded: The devices that were excluded in the last closed round.
         busy: The round that each device was sent if it was busy when the last round closed.
-        grace: Measures the reply times, and determines how long a round waits for stragglers.
     """
 
     def __init__(self, devices: Devices, seed: int, aggregator: RoundAggregator) -> None:
         self.devices, self._seed, self._aggregator = devices, seed, aggregator
         self.weigh: Callable[[Mapping[int, int]], Weighting] | None = None
-        self._exclusions: dict[int, _Exclusion] = {}
+        self.banned: dict[int, str] = {}
+        self._banned_from: dict[int, int] = {}  # the first round of each ban
+        self._revoked: dict[int, str] = {}
         self._evictions: set[tuple[int, int]] = set()
         self._open: Cohort | None = None
         self.samples: Mapping[int, int] = {}
@@ -87,13 +77,7 @@ class Roster:
     @property
     def excluded(self) -> Collection[int]:
         """The ids of all devices that are banned or whose certificate is revoked."""
-        return self._exclusions.keys()
-
-    @property
-    def banned(self) -> dict[int, str]:
-        """The reason why each banned device is excluded for the rest of the run."""
-        exclusions = self._exclusions.items()
-        return {i: each.reason for i, each in exclusions if each.first_round is not None}
+        return self.banned.keys() | self._revoked.keys()
 
     @property
     def is_empty(self) -> bool:
@@ -102,7 +86,7 @@ class Roster:
 
     def ban(self, device: int, reason: str, first_round: int) -> None:
         """Exclude a device for the rest of the run, including the open round."""
-        self._exclusions[device] = _Exclusion(reason, first_round)
+        self.banned[device], self._banned_from[device] = reason, first_round
         if self._open is not None:
             self._open.exclude(device, reason)
 
@@ -114,19 +98,18 @@ class Roster:
 
     def revoke(self, device: int, reason: str) -> None:
         """Exclude a device from the next round on, until it is readmitted."""
-        self._exclusions.setdefault(device, _Exclusion(reason))
+        self._revoked.setdefault(device, reason)
 
     def readmit(self, device: int) -> None:
         """Lift a revocation. A ban stays."""
-        if device in self._exclusions and self._exclusions[device].first_round is None:
-            del self._exclusions[device]
+        self._revoked.pop(device, None)
 
     def departed(self, round: int) -> set[int]:
         """The banned devices that a server has disconnected by the time it plans a round.
 
         A ban that starts in this round reaches a networked server only after the broadcast.
         """
-        return {i for i, each in self._exclusions.items() if each.first_round not in (None, round)}
+        return {device for device, first in self._banned_from.items() if first != round}
 
     def open(
         self, round: int, connected: Collection[int] | None = None, cache: UpdateCache = EMPTY_CACHE
@@ -145,8 +128,8 @@ class Roster:
                 if update.round >= oldest and (device, round) not in self._evictions
             }
             cohort.distrusted = cache.rejected
-        for device, exclusion in self._exclusions.items():
-            cohort.exclude(device, exclusion.reason)
+        for device, reason in (self._revoked | self.banned).items():
+            cohort.exclude(device, reason)
         self.grace.update()
         return cohort
 

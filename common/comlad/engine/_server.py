@@ -1,19 +1,27 @@
-"""The server's half of a round: aggregate the accepted replies and update the model."""
+"""The server's half of a round: aggregate the accepted replies and update the model.
 
-from collections.abc import Callable, Mapping
+Asynchronous rounds aggregate the latest accepted update of each device, however often the device
+replies, so the aggregator never sees more than f Byzantine vectors. An update is aggregated in many
+rounds. It must therefore estimate a direction; an increment would be applied repeatedly. Caching
+follows FedVARP (Jhunjhunwala et al., UAI 2022) and, with a robust aggregator, delayed momentum
+aggregation (arXiv 2509.02970). Expiry is our addition.
+"""
+
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 
 import numpy as np
-from numpy.random import Generator
 
 from comlad.aggregation import Context, aggregate_buffers
-from comlad.engine._cache import cache_replies, cached_vectors
-from comlad.engine._plan import EMPTY_CACHE, ServerState
+from comlad.compression import Payload
+from comlad.engine._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
 from comlad.engine._replies import Replies
 from comlad.engine._roster import Tally, TooFew
 from comlad.engine._states import reconstruct
-from comlad.estimators import Vector
+from comlad.estimators import Vector, aggregates_messages
 from comlad.method import AggregatorInput, Skipped, is_finite
+from comlad.process.memory import spooled
 from comlad.rng import Stream, run_generator
 
 
@@ -42,37 +50,35 @@ class Outcome:
 def close_round(
     state: ServerState, replies: Replies, tally: Tally | TooFew, *, measure: bool = False
 ) -> tuple[ServerState, Outcome]:
-    """Aggregate the accepted replies and return the server's new state and the outcome.
+    """Aggregate the replies, whose vectors are consumed, and return the new state and the outcome.
 
     The round is skipped if there are too few replies or the new model would not be finite. Only the
     round number and the aggregator's state change then, and asynchronous replies are still cached.
-
-    Args:
-        state: The server's state before the round; not modified.
-        replies: The round's replies. Their vectors are consumed.
-        tally: The roster's verdict on the replies.
-        measure: If true, the outcome includes each vector's distance from the aggregate.
+    With `measure`, the outcome includes each vector's distance from the aggregate.
     """
-    method, plan, next_round = replies.method, replies.plan, state.round + 1
+    method, plan, state = replies.method, replies.plan, replace(state, round=state.round + 1)
     if plan.max_staleness:
-        state = cache_replies(state, replies)
+        state = _cache_replies(state, replies)
     if isinstance(tally, TooFew):
-        return replace(state, round=next_round), Outcome(tally.reason)
+        return state, Outcome(tally.reason)
 
     if plan.max_staleness:
-        vectors = cached_vectors(state, replies)
-        estimator_states, last_accepted = state.estimator_states, state.last_accepted
+        collector, updates = method.aggregator.open(tally.devices, b""), state.cache.updates
+        cached = [Payload(updates[i].values, b"", updates[i].indices) for i in tally.devices]
+        collector.add(tally.devices, cached)
+        vectors, advanced = collector.take(tally.devices), state
     else:
         vectors = replies.collector.take(tally.devices)
-        estimator_states, last_accepted = reconstruct(state, replies, tally.devices, vectors)
-    generator = _lazy_generator(method.seed, plan.round)
+        advanced = reconstruct(state, replies, tally.devices, vectors)
+    # Created on demand: most aggregators draw only to break ties, if at all.
+    generator = cache(partial(run_generator, method.seed, Stream.AGGREGATION, plan.round))
     context = Context(tally.f, generator, tally.devices, state.aggregate, tally.weights)
     given = context.without_equal_weights(), method.seed, plan.round, plan.tasks
     result = method.aggregator(vectors, AggregatorInput(*given, state.aggregator_state, measure))
     del vectors  # free them before the step allocates a model
 
     def skip(reason: str) -> tuple[ServerState, Outcome]:
-        unchanged = replace(state, round=next_round, aggregator_state=result.state)
+        unchanged = replace(state, aggregator_state=result.state)
         return unchanged, Outcome(reason, result.suspects, result.decode_failed)
 
     if isinstance(result.values, Skipped):
@@ -90,21 +96,16 @@ def close_round(
     if isinstance(stepped, Skipped):
         return skip(stepped.reason)
 
-    sent = method.downlink.advance(
-        state.sent, state.model, stepped, plan.round, plan.common_mask_key
-    )
-    new_state = ServerState(
-        round=next_round,
+    mask_key = plan.common_mask_key
+    new_state = replace(
+        advanced,
         model=stepped.model,
-        estimator_states=estimator_states,
-        last_accepted=last_accepted,
         aggregate=result.kept,
         aggregator_state=result.state,
         step_state=stepped.state,
-        sent=sent,
+        sent=method.downlink.advance(state.sent, state.model, stepped, plan.round, mask_key),
         cache=state.cache if plan.max_staleness else EMPTY_CACHE,
         buffers=buffers,
-        discarded=state.discarded,
     )
     distances = dict(zip(tally.devices, result.distances, strict=False))
     return new_state, Outcome(None, result.suspects, result.decode_failed, distances, stepped.norm)
@@ -120,13 +121,34 @@ def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
     return aggregate_buffers(rows, tally.weights, robust=robust).astype(state.buffers.dtype)
 
 
-def _lazy_generator(seed: int, round: int) -> Callable[[], Generator]:
-    """Create the generator on demand: most aggregators draw only to break ties, if at all."""
-    generator: Generator | None = None
+def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
+    """Cache the accepted replies, and evict stale updates and those of faulty devices.
 
-    def get() -> Generator:  # faster to set up than functools.cache
-        nonlocal generator
-        generator = generator or run_generator(seed, Stream.AGGREGATION, round)
-        return generator
+    The devices' estimator states advance here, even if the round then makes no step.
+    """
+    method, cohort = replies.method, replies.cohort
+    devices = sorted(cohort.accepted)
+    payloads = replies.collector.take(devices)
+    updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
+    for device, payload in zip(devices, payloads, strict=True):
+        sent = payload.values, payload.indices, replies.buffers.get(device)
+        updates[device] = CachedUpdate(cohort.round_of(device), *sent)
+    if aggregates_messages(method.estimator):
+        state = reconstruct(state, replies, devices, ())
+    else:
+        rows = [np.empty(method.width, method.dtype) for _ in devices]
+        for row, payload in zip(rows, payloads, strict=True):
+            payload.write_to(row)
+        state = reconstruct(state, replies, devices, rows)
+        for device, row in zip(devices, rows, strict=True):
+            values = _shared(row, state.estimator_states.get(device, {}))
+            updates[device] = updates[device]._replace(values=values, indices=None)
+    return replace(state, cache=UpdateCache(updates, frozenset(cohort.faulty - cohort.excluded)))
 
-    return get
+
+def _shared(estimate: Vector, state: Mapping[str, Vector]) -> Vector:
+    """Reuse the estimator's copy of an estimate if it has one, which halves the memory."""
+    for vector in state.values():
+        if vector.dtype == estimate.dtype and np.array_equal(vector, estimate):
+            return vector
+    return spooled(estimate)

@@ -8,6 +8,7 @@ of its last accepted reply, with a checksum. Device processes keep earlier state
 
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -63,8 +64,8 @@ DeviceStates = Mapping[int, DeviceState]
 
 def reconstruct(
     state: ServerState, replies: Replies, devices: Sequence[int], vectors: Any
-) -> tuple[Mapping[int, StateVectors], Mapping[int, LastAccepted]]:
-    """Run the server's half of the estimator, and return `estimator_states` and `last_accepted`.
+) -> ServerState:
+    """Run the server's half of the estimator, and advance `estimator_states` and `last_accepted`.
 
     An estimator with a server half replaces each row of the matrix `vectors` by its estimate of
     that device's gradient. A device without an accepted reply keeps its state.
@@ -83,13 +84,13 @@ def reconstruct(
             if new:
                 states[device] = new
     if not layout.is_stateful:
-        return state.estimator_states, state.last_accepted
+        return state
     # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
     accepted = {} if estimator.uses_previous else dict(state.last_accepted)
     for device, checksum in checksums.items():
         own = replies.checksums.get(device, checksum)
         accepted[device] = LastAccepted(round_of(device) + 1, own)
-    return states, accepted
+    return replace(state, estimator_states=states, last_accepted=accepted)
 
 
 def states_after_round(
@@ -99,12 +100,9 @@ def states_after_round(
     missing: Collection[int] = (),
     late: Mapping[int, int] | None = None,
 ) -> DeviceStates:
-    """The states of one process's devices after a round, given which replies were accepted.
+    """Choose between the states `before` and `after` the replies, as the server accepted them.
 
     Args:
-        before: Their states before the round.
-        after: Their states after their replies, from `device_messages`.
-        server_state: The server's state after the round, with the last accepted replies.
         missing: Devices that did not receive the round. Their attack state is rolled back too.
         late: The round to which a device replied if that is an earlier one, by device id.
     """
@@ -151,13 +149,7 @@ def recover_states(
 
 
 class _Entry(NamedTuple):
-    """The state of a device between two rounds.
-
-    Args:
-        state: The state.
-        last_accepted: The reply that produced the state. If None, the state is identified by its
-            round and its `fingerprint`.
-    """
+    """A device's state, identified by the reply that produced it, or by round and fingerprint."""
 
     state: DeviceState
     last_accepted: LastAccepted | None = None
@@ -220,16 +212,10 @@ class StateHistory:
         checkpoints: Collection[int] = (),
         payloads: Sequence[Payload | None] = (),
     ) -> None:
-        """Add the latest round, and drop states that are no longer needed.
+        """Add the latest round of the participating devices, and drop states that are not needed.
 
-        Args:
-            assignment: The round.
-            devices: The participating devices.
-            layout: The structure of their states.
-            before: The states from `states_before`.
-            after: The states after the replies.
-            checkpoints: The rounds from which the server can resume, as it announced them.
-            payloads: The replies, by slot; required if they identify the states.
+        `before` comes from `states_before`. `checkpoints` are the rounds from which the server can
+        resume. `payloads` are required if the replies identify the states.
         """
         checkpoints, replies = sorted(checkpoints)[-_MOST_CHECKPOINTS:], {}
         if layout.is_identified_by_reply:

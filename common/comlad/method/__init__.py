@@ -3,12 +3,11 @@
     downlink → local update → estimator → compressor → aggregator → server optimizer
 
 The engine calls the stages and never asks which implementation it has. To add one, write a class
-in the stage's module and select it in that module's factory function. A stage with new settings
-also needs them in its settings class, and in `comlad.wire.Welcome` if it runs on devices.
+in the stage's module and select it in `device_method`, `round_aggregator` or `downlink_stage`. New
+settings go into the stage's table, and into `comlad.wire.Welcome` if it runs on devices.
 """
 
 from comlad.method._aggregator import (
-    Aggregate,
     AggregatorInput,
     Collector,
     RoundAggregator,
@@ -18,13 +17,12 @@ from comlad.method._aggregator import (
 from comlad.method._downlink import (
     MAX_UPDATES,
     Downlink,
-    FullModel,
     SentModel,
     add_change,
     downlink_stage,
     model_checksum,
 )
-from comlad.method._local_steps import COUNTERS, TRAINED_ROUNDS, Local
+from comlad.method._local_steps import COUNTERS, Local
 from comlad.method._local_update import LocalResult, LocalUpdate, SiteEvaluator
 from comlad.method._method import (
     MASK_KEY_BYTES,
@@ -36,7 +34,7 @@ from comlad.method._method import (
     uncompressed,
 )
 from comlad.method._script_update import SAMPLES_TRAILER_BYTES, ScriptResult, ScriptUpdate
-from comlad.method._server_optimizer import ServerOptimizer, Stepped, is_finite
+from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
 __all__ = [
@@ -44,13 +42,10 @@ __all__ = [
     "MASK_KEY_BYTES",
     "MAX_UPDATES",
     "SAMPLES_TRAILER_BYTES",
-    "TRAINED_ROUNDS",
-    "Aggregate",
     "AggregatorInput",
     "Collector",
     "DeviceMethod",
     "Downlink",
-    "FullModel",
     "Local",
     "LocalResult",
     "LocalUpdate",
@@ -64,7 +59,6 @@ __all__ = [
     "SiteEvaluator",
     "Skipped",
     "StateLayout",
-    "Stepped",
     "Steps",
     "TaskBatch",
     "add_change",

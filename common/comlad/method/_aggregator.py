@@ -7,7 +7,7 @@ mask, and blocks of long vectors save time and memory where the aggregator suppo
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, ClassVar, NamedTuple, Protocol, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,9 +59,6 @@ class AggregatorInput(NamedTuple):
     """Everything an aggregator needs in a round, apart from the vectors.
 
     Args:
-        context: f, the weights and the device id of each vector.
-        seed: The seed of the run.
-        round: t.
         tasks: T_i of all N devices, shape (N,).
         state: The stage's state after the previous round.
         measure: If true, the result includes the distances.
@@ -85,8 +82,6 @@ class Aggregate(NamedTuple):
         distances: ‖v_i − g_t‖ of each vector; empty if it was not measured.
         kept: g_t for the next round; None if no stage needs it, since it is as large as the model.
         state: The stage's new state, such as the devices that a decoder suspects.
-        suspects: The ids of devices that a gradient code identified as Byzantine.
-        decode_failed: True if a gradient code could not be decoded.
     """
 
     values: Vector | Skipped
@@ -114,10 +109,6 @@ class RoundAggregator:
     """Aggregates a dense matrix of shape (n, width); the base class of all aggregator stages.
 
     Args:
-        aggregation: The aggregator with its pre-aggregators.
-        width: The length of a vector.
-        dtype: The type of the vectors.
-        model_dtype: The type of the model.
         keeps_aggregate: True if the next round needs this round's aggregate.
         allows_columns: True if the server optimizer can apply an aggregate with `columns`.
         may_overflow: True if the server derives the vectors from the replies, so that they may not
@@ -132,10 +123,8 @@ class RoundAggregator:
     allows_columns: bool
     may_overflow: bool
 
-    @property
-    def uses_shared_mask(self) -> bool:
-        """True if the aggregate is zero outside the round's shared mask."""
-        return False
+    # True if the aggregate is zero outside the round's shared mask.
+    uses_shared_mask: ClassVar[bool] = False
 
     def shortfall(self, n: int, f: int) -> str | None:
         """The reason why n vectors, f of them Byzantine, are too few; None if they may suffice."""
@@ -156,8 +145,7 @@ class RoundAggregator:
         context = given.context
         # Accepted replies are finite, so a stand-in with the same number of rows spares a pass.
         rows = vectors if self.may_overflow else np.zeros((len(context.devices or ()), 1))
-        reason = self.aggregation.shortfall_of(rows, context)
-        if reason is not None:
+        if (reason := self.aggregation.shortfall_of(rows, context)) is not None:
             return Aggregate(Skipped(reason))
         try:
             return self._aggregate(vectors, context, given.measure)
@@ -180,14 +168,9 @@ def round_aggregator(
     compressors: Sequence[Compressor],
     rounding: float,
 ) -> RoundAggregator:
-    """Select the cheapest aggregator stage for a method.
+    """Select the cheapest aggregator stage; `dense` works for every method without a decoder.
 
-    Args:
-        dense: The stage that works for every method without a decoder.
-        coding: The gradient code.
-        estimator: The estimator.
-        compressors: Every compressor that a reply may use.
-        rounding: The relative rounding error of a received vector.
+    `compressors` and `rounding` are the `possible_compressors` and the `rounding` of the method.
     """
     settings, aggregation = vars(dense), dense.aggregation
     if isinstance(coding, DecodableCoding):
@@ -218,10 +201,7 @@ class _MaskAggregator(RoundAggregator):
     """Aggregates only the columns of the mask that all devices share."""
 
     compressor: Compressor
-
-    @property
-    def uses_shared_mask(self) -> bool:
-        return True
+    uses_shared_mask = True
 
     def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         columns = mask_for(self.compressor, self.width, mask_key)
@@ -310,14 +290,12 @@ class _Matrix:
 
     def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
         self._rows = {device: row for row, device in enumerate(devices)}
-        size = len(devices) * width
-        is_long = width >= _LONG  # then it may be spooled to a file
-        flat = (
-            np.frombuffer(reserve(size * dtype.itemsize), dtype)
-            if is_long
-            else np.empty(size, dtype)
-        )
-        self._matrix: Any = flat.reshape(len(devices), width)
+        self._matrix: Any
+        if width < _LONG:
+            self._matrix = np.empty((len(devices), width), dtype)
+        else:  # it may be spooled to a file
+            memory = reserve(len(devices) * width * dtype.itemsize)
+            self._matrix = np.frombuffer(memory, dtype).reshape(len(devices), width)
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
         write_all(payloads, self._matrix, [self._rows[device] for device in devices])

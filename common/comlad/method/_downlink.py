@@ -105,7 +105,6 @@ class ModelUpdate(NamedTuple):
     Args:
         base: The id of the model to which the update is added.
         kept: The number of values.
-        values: The encoded values.
         indices: Their Rice-coded coordinates; empty if all are sent, or a mask determines them.
         mask_key: The key of that shared mask, or empty.
     """
@@ -166,11 +165,7 @@ class FullModel:
     settings: Downlink
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
-        """The stage's state for the server's model, from a snapshot's arrays if there are any.
-
-        Raises:
-            ConfigError: The saved state does not fit the model.
-        """
+        """The stage's state for a model; raises ConfigError if the saved arrays do not fit it."""
         return None
 
     def broadcast(

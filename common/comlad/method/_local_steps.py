@@ -9,13 +9,14 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import require
+from comlad.config import PositiveFloat, PositiveInt32, Validated, require
 from comlad.estimators import StateVectors, Vector
 from comlad.method._tasks import Samples, Steps
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.steps import Optimizer
 
 T = TypeVar("T")
+_Subsets = NDArray[np.intp]
 
 # The names, in a device's state, of the number of rounds that its optimizer has run, and of the
 # steps that a time budget has skipped in them, if any. Both have the shape (1,).
@@ -23,7 +24,7 @@ TRAINED_ROUNDS, _SKIPPED_STEPS = COUNTERS = "trained_rounds", "skipped_steps"
 
 
 @dataclass(frozen=True, slots=True)
-class Local:
+class Local(Validated):
     """The [local] table: the training steps that a device takes in each round.
 
     Args:
@@ -37,19 +38,17 @@ class Local:
             slow device stops after k < K steps (at least one), and multiplies its update by K / k.
     """
 
-    steps: int = 1
-    learning_rate: float | None = None
+    steps: PositiveInt32 = 1
+    learning_rate: PositiveFloat | None = None
     optimizer: Optimizer | None = None
-    budget_s: float | None = None
+    budget_s: PositiveFloat | None = None
 
     def __post_init__(self) -> None:
-        require(1 <= self.steps < 2**31, "steps", self.steps, "must be from 1 to 2^31 − 1")
+        Validated.__post_init__(self)
         if (rate := self.learning_rate) is not None:
-            require(0 < rate < np.inf, "learning_rate", rate, "must be positive")
             is_plain, hint = self.optimizer is None, "set the optimizer's learning_rate instead"
             require(is_plain, "learning_rate", rate, "must not be set", hint, code="conflict")
         if (budget := self.budget_s) is not None:
-            require(0 < budget < np.inf, "budget_s", budget, "must be positive")
             requirement = "must not be set if steps is 1, because a device takes at least one step"
             require(self.steps > 1, "budget_s", budget, requirement, code="conflict")
 
@@ -95,11 +94,11 @@ class LocalTraining(Objective):
     def loss(self, model: Vector) -> float:
         return self.base.loss(model)
 
-    def gradients(self, model: Vector, subsets: NDArray[np.intp]) -> Vector:
+    def gradients(self, model: Vector, subsets: _Subsets) -> Vector:
         return self.sampled_gradients(model, subsets, None)
 
     def sampled_gradients(
-        self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None
+        self, model: Vector, subsets: _Subsets, samples: Samples | None
     ) -> Vector:
         """The update of each subset, shape (len(subsets), Q); `samples` have shape (K, b)."""
         own = [None if samples is None else samples[i : i + 1] for i in range(len(subsets))]
@@ -119,12 +118,7 @@ class LocalTraining(Objective):
 
     @np.errstate(over="ignore", invalid="ignore")  # each thread has its own setting
     def sum_gradients(
-        self,
-        model: Vector,
-        subset: NDArray[np.intp],
-        samples: Samples | None,
-        total: Vector,
-        steps: Steps,
+        self, model: Vector, subset: _Subsets, samples: Samples | None, total: Vector, steps: Steps
     ) -> None:
         """Take plain SGD steps on a `subset` of shape (1,), and write the update into `total`."""
         assert self._local.learning_rate is not None  # set by `prepare`
@@ -145,7 +139,7 @@ class LocalTraining(Objective):
     def optimize(
         self,
         model: Vector,
-        subsets: NDArray[np.intp],
+        subsets: _Subsets,
         samples: Samples | None,
         state: StateVectors,
         steps: Steps | None = None,
@@ -185,7 +179,7 @@ class LocalTraining(Objective):
         return {**new, _SKIPPED_STEPS: skipped} if skipped.any() else new
 
     def _gradients(
-        self, model: Vector, subsets: NDArray[np.intp], samples: Samples | None, step: int
+        self, model: Vector, subsets: _Subsets, samples: Samples | None, step: int
     ) -> Vector:
         if samples is None:
             return self.base.gradients(model, subsets)

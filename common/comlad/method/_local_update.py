@@ -13,7 +13,7 @@ from typing import Any, Protocol, Self, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.coding import Coding, DecodableCoding
+from comlad.coding import Coding
 from comlad.compression import Payload
 from comlad.config import has_shortcut
 from comlad.estimators import (
@@ -27,7 +27,6 @@ from comlad.estimators import (
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
 from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
-from comlad.steps import Optimizer
 
 # The gradient of each device, and the new state of its optimizer (empty without one).
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
@@ -58,9 +57,6 @@ class LocalUpdate:
 
     Args:
         objective: The functions f_1..f_N. It may lack subsets that these devices never compute.
-        coding: The gradient code.
-        device_count: N.
-        minibatches: Draws the samples of each round.
         evaluator: Provides the metrics that devices report; None if they report none.
     """
 
@@ -68,17 +64,8 @@ class LocalUpdate:
     coding: Coding
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
+    settings: Local = field(default_factory=Local)
     evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
-
-    @property
-    def optimizer(self) -> Optimizer | None:
-        """The optimizer whose state a device keeps between rounds."""
-        return None
-
-    @property
-    def settings(self) -> Local:
-        """The [local] table."""
-        return Local()
 
     @property
     def update_objective(self) -> Objective:
@@ -148,27 +135,7 @@ class LocalUpdate:
         return self.coding.encode(gradients, rows, batch.tasks, self.device_count)
 
 
-def local_update(
-    objective: Objective,
-    coding: Coding,
-    device_count: int,
-    *,
-    estimator: Estimator,
-    local: Local,
-    batch_size: int | None,
-) -> LocalUpdate:
-    """Select the local update for these settings."""
-    steps = local.steps if local.steps > 1 or local.optimizer is not None else None
-    minibatches = Minibatches(batch_size, steps, isinstance(coding, DecodableCoding))
-    common = objective, coding, device_count, minibatches
-    if local.optimizer is not None:
-        return _ModelChanges(*common, local=local, estimator=estimator)
-    if local.steps > 1:
-        return _PseudoGradients(*common, local=local)
-    return _GradientPairs(*common) if estimator.uses_last_model else LocalUpdate(*common)
-
-
-class _GradientPairs(LocalUpdate):
+class GradientPairs(LocalUpdate):
     """Also computes the gradient of the same samples at the previous model (variance reduction)."""
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
@@ -186,19 +153,12 @@ class _GradientPairs(LocalUpdate):
         return result
 
 
-@dataclass(frozen=True, eq=False, kw_only=True)
-class _PseudoGradients(LocalUpdate):
+class PseudoGradients(LocalUpdate):
     """Takes K plain SGD steps on each subset, and codes the sums of their gradients (FedAvg)."""
-
-    local: Local
 
     @cached_property
     def update_objective(self) -> LocalTraining:
-        return LocalTraining(self.objective, self.local)
-
-    @property
-    def settings(self) -> Local:
-        return self.local
+        return LocalTraining(self.objective, self.settings)
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         if (steps := batch.steps) is None:
@@ -219,17 +179,13 @@ class _PseudoGradients(LocalUpdate):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class _ModelChanges(_PseudoGradients):
+class ModelChanges(PseudoGradients):
     """Takes K steps with an optimizer, and returns x_t − y, where y is the resulting model.
 
     This is the inner loop of DiLoCo (Douillard et al., arXiv 2311.08105, Algorithm 1).
     """
 
     estimator: Estimator
-
-    @property
-    def optimizer(self) -> Optimizer | None:
-        return self.local.optimizer
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         def train(row: int) -> tuple[LocalGradient, StateVectors]:

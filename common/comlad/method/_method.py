@@ -8,15 +8,16 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.random import Generator
 
-from comlad.coding import Coding, coded_dtype
+from comlad.coding import Coding, DecodableCoding, coded_dtype
 from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
 from comlad.estimators import Estimator, Vector
 from comlad.method._aggregator import RoundAggregator
 from comlad.method._downlink import FullModel
 from comlad.method._local_steps import Local
-from comlad.method._local_update import LocalUpdate, local_update
+from comlad.method._local_update import GradientPairs, LocalUpdate, ModelChanges, PseudoGradients
 from comlad.method._script_update import Scripts, ScriptUpdate
 from comlad.method._server_optimizer import ServerOptimizer
+from comlad.method._tasks import Minibatches
 from comlad.problems import ExternalObjective, Objective
 from comlad.steps import Optimizer
 
@@ -106,7 +107,7 @@ class DeviceMethod:
 
     @cached_property
     def state(self) -> StateLayout:
-        return StateLayout(self.estimator, self.local.optimizer)
+        return StateLayout(self.estimator, self.local.settings.optimizer)
 
     @cached_property
     def possible_compressors(self) -> tuple[Compressor, ...]:
@@ -186,13 +187,20 @@ def device_method(
     compressor: Compressor,
 ) -> DeviceMethod:
     """Select the stages that run on a device."""
+    takes_steps = local.steps > 1 or local.optimizer is not None
+    by_subset = isinstance(coding, DecodableCoding)
+    minibatches = Minibatches(batch_size, local.steps if takes_steps else None, by_subset)
     common = objective, coding, device_count
     stage: LocalUpdate
     if isinstance(objective, ExternalObjective):
         scripts = Scripts()
         stage = ScriptUpdate(*common, estimator=estimator, scripts=scripts, evaluator=scripts)
+    elif local.optimizer is not None:
+        stage = ModelChanges(*common, minibatches, local, estimator=estimator)
+    elif takes_steps:
+        stage = PseudoGradients(*common, minibatches, local)
     else:
-        stage = local_update(*common, estimator=estimator, local=local, batch_size=batch_size)
+        stage = (GradientPairs if estimator.uses_last_model else LocalUpdate)(*common, minibatches)
     return DeviceMethod(stage, estimator, compressor)
 
 

@@ -66,9 +66,7 @@ class Scripts(dict[int, Script]):
 class ScriptUpdate(LocalUpdate):
     """Returns x_t − y, where y is the model that a device's script has trained.
 
-    Args:
-        estimator: Determines the model from which a script starts.
-        scripts: Initially empty; the program that starts the scripts adds them.
+    `scripts` is empty until the program that starts the scripts adds them.
     """
 
     estimator: Estimator

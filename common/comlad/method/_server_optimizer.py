@@ -14,11 +14,9 @@ from comlad.steps import Adam, Sgd, Step, StepState, blocks
 
 
 class Stepped(NamedTuple):
-    """The result of a server step.
+    """x_{t+1} and the optimizer's new state.
 
     Args:
-        model: x_{t+1}.
-        state: The optimizer's new state.
         norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
         changed: The ascending coordinates in which the models differ; None after a dense step.
     """
@@ -52,13 +50,8 @@ class ServerOptimizer:
     ) -> Stepped | Skipped:
         """Compute x_{t+1}; the round is skipped if it or the new state is not finite.
 
-        Args:
-            model: x_t, shape (Q,); not modified.
-            aggregate: g_t in `columns`.
-            columns: The only coordinates that the step changes; None for all.
-            round: t.
-            state: The optimizer's state before the step.
-            may_overwrite: If true, x_{t+1} may reuse the memory of the aggregate.
+        `aggregate` is g_t in `columns`, the only coordinates that change (None for all). With
+        `may_overwrite`, x_{t+1} may reuse its memory. The model is not modified.
         """
         step, old = self.step, model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import invalid, require
+from comlad.config import PositiveInt32, Validated, invalid
 from comlad.estimators import Vector
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
@@ -29,7 +29,7 @@ class Steps(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Sampling:
+class Sampling(Validated):
     """The [sampling] table.
 
     Args:
@@ -37,18 +37,10 @@ class Sampling:
             gradient, uniformly and without replacement (default: all samples).
     """
 
-    batch_size: int | None = None
-
-    def __post_init__(self) -> None:
-        size = self.batch_size
-        require(size is None or 1 <= size < 2**31, "batch_size", size, "must be from 1 to 2^31 − 1")
+    batch_size: PositiveInt32 | None = None
 
     def share(self, objective: Objective) -> float:
-        """b/m, the fraction of all samples that is drawn in a round.
-
-        Raises:
-            ConfigError: A subset has no samples to draw from.
-        """
+        """b/m, the share of all samples in a round; raises ConfigError if a subset is empty."""
         size = self.batch_size
         if size is None:
             return 1.0
@@ -60,19 +52,12 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TaskBatch:
-    """The tasks of M devices that are computed together, with one row per device.
+    """The tasks of M devices that are computed together; see `Assignment` for the other fields.
 
     Args:
-        round: t.
-        plan_id: The round's random id, which all devices know.
-        model: x_t as the devices received it, shape (Q,).
-        full_round: If true, devices use all their samples instead of a minibatch.
         keys: The random key of each device.
-        tasks: T_i of each device, shape (M,).
         subsets: The d subsets of each task, shape (M, d).
         samples: One minibatch per entry of `subsets`, in row-major order; None for all samples.
-        steps: The local steps of each device; None if all devices take all K.
-        buffers: The global buffers of the round, shape (B,); not to be modified.
     """
 
     round: int

@@ -299,7 +299,7 @@ def test_has_local_steps_with_the_learning_rate_of_the_server() -> None:
 
     assert decode_welcome(welcome).local == Local(3, 0.25)
     stage: Any = decode_welcome(welcome).group(prepared.data.train).method.local
-    assert stage.local == Local(3, 0.25)
+    assert stage.settings == Local(3, 0.25)
     assert not message(small(), (4,)).HasField("local_steps")
 
     welcome.local_steps.learning_rate = -1
