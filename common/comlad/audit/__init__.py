@@ -15,26 +15,18 @@ The idea of audits is due to Gupta and Vaidya, arXiv 1912.09528. See docs/guides
 
 from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
 from comlad.audit._cases import join_case, reply_arrays, reply_from_arrays, split_case
-from comlad.audit._commitments import CommittedStates, RawReplies, SentReply
-from comlad.audit._comparison import could_give
+from comlad.audit._commitments import CommittedStates, SentReply
+from comlad.audit._comparison import arithmetic_risk, has_negligible_tolerance, rounds_alike
 from comlad.audit._draw import Draw
 from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._lookback import Lookback
 from comlad.audit._reassignment import Reassignment
 from comlad.audit._rollback import Rollback
-from comlad.audit._settings import (
-    COMMITMENT_BYTES,
-    MAX_TOLERANCE,
-    Audit,
-    needs_commitments,
-    with_audit_defaults,
-)
-from comlad.audit._tolerance import arithmetic_risk, has_negligible_tolerance, rounds_alike
+from comlad.audit._settings import COMMITMENT_BYTES, Audit, needs_commitments, with_audit_defaults
 from comlad.audit._verifier import Case, Verdict, Verifier
 
 __all__ = [
     "COMMITMENT_BYTES",
-    "MAX_TOLERANCE",
     "Audit",
     "Auditor",
     "Case",
@@ -42,7 +34,6 @@ __all__ = [
     "Draw",
     "KeptReplies",
     "Lookback",
-    "RawReplies",
     "Reassignment",
     "Rollback",
     "RoundAudit",
@@ -51,7 +42,6 @@ __all__ = [
     "Verdict",
     "Verifier",
     "arithmetic_risk",
-    "could_give",
     "has_negligible_tolerance",
     "join_case",
     "needs_commitments",

@@ -9,7 +9,7 @@ new replies would give a slow attacker its full weight, but only a few audits.
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -22,15 +22,7 @@ from comlad.audit._draw import Draw
 from comlad.audit._settings import Audit, needs_commitments
 from comlad.audit._verifier import Case, Verdict, Verifier
 from comlad.compression import Buffer
-from comlad.engine import (
-    Cohort,
-    HookState,
-    Roster,
-    RoundHook,
-    RoundPlan,
-    ServerState,
-    array_digest,
-)
+from comlad.engine import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors
 from comlad.method import Method, model_checksum
@@ -45,26 +37,23 @@ class StateRequest(NamedTuple):
     digest: bytes
 
 
+@dataclass(eq=False)
 class RoundAudit:
     """The audits of a closed round. The auditor sets `record` when it concludes them.
 
     Args:
-        verifier: Recomputes replies.
-        plan: The plan of the round.
         sent: All replies by device id.
-        cases: The replies that were drawn for an audit.
-        scale: S, the largest gradient coordinate seen before the round.
+        pending: The replies that were drawn for an audit, and have no verdict yet.
+        scale: S, the largest gradient coordinate so far.
     """
 
-    def __init__(
-        self,
-        verifier: Verifier,
-        plan: RoundPlan,
-        sent: Mapping[int, SentReply],
-        cases: list[Case],
-        scale: float,
-    ) -> None:
-        self.plan, self.sent, self.scale = plan, sent, scale
+    verifier: Verifier
+    plan: RoundPlan
+    sent: Mapping[int, SentReply]
+    pending: list[Case]
+    scale: float
+
+    def __post_init__(self) -> None:
         self.verdicts: dict[int, tuple[Case, Verdict]] = {}  # by device id
         self.unanswered: list[int] = []
         # By device id: a search for its first wrong earlier reply, and the round that it found.
@@ -72,26 +61,23 @@ class RoundAudit:
         self.first_wrong: dict[int, int] = {}
         self.state_bytes = 0
         self.record: AuditRecord | None = None
-        self._verifier, self._pending = verifier, cases
 
     @property
     def is_complete(self) -> bool:
         """True if nothing is left to compute."""
-        return not (self._pending or self.lookbacks)
+        return not (self.pending or self.lookbacks)
 
     def wanted(self) -> list[StateRequest]:
         """The states that the next call of `compute` needs."""
-        requests = map(_request, self._pending)
+        requests = map(_request, self.pending)
         return [request for request in requests if request.digest not in (b"", EMPTY_DIGEST)]
 
     def compute(self, states: Mapping[int, StateVectors | None]) -> None:
-        """Verify the replies. This may run in a different thread.
+        """Verify the replies, given the `wanted` states by device id. This may run in a thread.
 
-        Args:
-            states: The `wanted` states by device id; None if a device failed to upload its state.
-                The audit of a device that has no entry is dropped.
+        A state is None if its upload failed. The audit of a device that has no entry is dropped.
         """
-        cases, self._pending = self._pending, []
+        cases, self.pending = self.pending, []
         for device in sorted(self.lookbacks):
             if (round := self.lookbacks.pop(device)()) is not None:
                 self.first_wrong[device] = round
@@ -105,10 +91,10 @@ class RoundAudit:
                 self.state_bytes += sum(vector.nbytes for vector in state.values())
                 is_first = case.before is None
                 opened = replace(case, before=state) if is_first else replace(case, after=state)
-            verdict = self._verifier.verify(opened, self.scale)
+            verdict = self.verifier.verify(opened, self.scale)
             self.scale = verdict.scale
             if verdict.needs_after:
-                self._pending.append(opened)
+                self.pending.append(opened)
             else:
                 self.verdicts[device] = opened, verdict
 
@@ -124,36 +110,23 @@ def _request(case: Case) -> StateRequest:
 
 
 class Auditor(RoundHook):
-    """Audits the rounds of a run.
-
-    Args:
-        settings: The [audit] table with its defaults.
-        method: The stages whose replies are recomputed.
-        roster: Receives the bans.
-        rounds: T. A late failed audit extends the run.
-        start: The server's state before the next round.
-        saved: The auditor's state in the snapshot from which the run resumes.
+    """Audits the rounds of a run; raises ConfigError if its replies cannot be recomputed.
 
     Attributes:
-        replies: The replies of the open round.
-        audit: The audits of the last closed round.
+        planned_rounds: T. A late failed audit extends `rounds` beyond it.
         generator: Returns the generator for a round's draw. The default derives from the seed.
         forced: Replaces the draw when a recorded run is replayed.
-        findings: All failed audits.
         scale: S, the largest coordinate of all gradients that the auditor has computed.
         restored_scale: The S to which a rollback returns once the audit of its round is concluded.
             Otherwise a discarded model with huge gradients would widen the tolerance for good.
         heterogeneous: The devices that may round differently. A server adds to this set.
         committed: By device id, the digest of its private state after its last accepted reply,
             followed by the digest of the replacement if it has lost that state since.
-
-    Raises:
-        ConfigError: The replies of this method cannot be recomputed.
     """
 
     name = "audit"
-    replies: RawReplies
-    audit: RoundAudit
+    replies: RawReplies  # of the open round
+    audit: RoundAudit  # of the last closed round
 
     def __init__(
         self,
@@ -166,7 +139,7 @@ class Auditor(RoundHook):
         saved: HookState | None = None,
     ) -> None:
         self.settings, self.method, self.rounds = settings, method, rounds
-        self._roster, self._planned, self._discarded = roster, rounds, start.discarded
+        self.roster, self.planned_rounds, self.discarded = roster, rounds, start.discarded
         self.heterogeneous = {*(settings.heterogeneous or ())}
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
@@ -214,7 +187,7 @@ class Auditor(RoundHook):
         return self._draw.needs_distances
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        replies, sent, self._discarded = self.replies, self.replies.sent, state.discarded
+        replies, sent, self.discarded = self.replies, self.replies.sent, state.discarded
         cached = state.cache.updates if replies.plan.max_staleness else {}
         known = {i: case for i, case in self._unaudited.items() if i in cached}
         known |= {i: self.case(i, sent[i]) for i in sent if i in cached}
@@ -245,9 +218,7 @@ class Auditor(RoundHook):
     def conclude(self, shared_certificates: Mapping[int, Collection[int]] | None = None) -> None:
         """Add the findings of the completed `audit`, and set its record.
 
-        Args:
-            shared_certificates: By device id, all devices that use its certificate. They are banned
-                together.
+        `shared_certificates` maps a device to all devices that would be banned with it.
         """
         audit, round = self.audit, self.audit.plan.round
         self.scale = audit.scale if self.restored_scale is None else self.restored_scale
@@ -259,7 +230,7 @@ class Auditor(RoundHook):
                 passed = [*self._passed.get(device, ()), round]
                 self._passed[device] = passed[-self.settings.forgive :]
         for device, first in audit.first_wrong.items():
-            if device not in self._roster.banned:
+            if device not in self.roster.banned:
                 reason = f"its reply in round {first} was wrong, or followed from a forged state"
                 self.add([Finding(device, round, "earlier", reason)])
         for device in audit.unanswered:
@@ -277,19 +248,17 @@ class Auditor(RoundHook):
             if finding not in self.findings:
                 self.findings.append(finding)
             if finding.out:
-                self._roster.ban(finding.device, finding.description, finding.round + 1)
-            self._roster.evict(finding.device, finding.round + 1)
+                self.roster.ban(finding.device, finding.description, finding.round + 1)
+            self.roster.evict(finding.device, finding.round + 1)
             # Extend the run after a warning too; otherwise a device could attack late and withhold
             # its state.
             self.rounds = max(self.rounds, finding.round + 1 + self.settings.added_rounds)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
         """Ban the devices that share the certificate of a banned device."""
-        reason, banned = (
-            f"it has the same certificate as device {finding.device}",
-            self._roster.banned,
-        )
-        self.add([Finding(i, finding.round, "key", reason) for i in devices if i not in banned])
+        reason = f"it has the same certificate as device {finding.device}"
+        others = [device for device in devices if device not in self.roster.banned]
+        self.add(Finding(device, finding.round, "key", reason) for device in others)
 
     def restart(self, findings: Iterable[Finding]) -> None:
         """Add a server's findings from before its restart, which may postdate its checkpoint."""
@@ -299,13 +268,9 @@ class Auditor(RoundHook):
 
     def case(self, device: int, sent: SentReply) -> Case:
         """A reply in the open round, together with the server's knowledge of the device's state."""
-        replies = self.replies
-        plan = replies.cohort.plans.get(replies.cohort.round_of(device), replies.plan)
-        steps = [replies.cohort.steps.get(device, 0)]
-        assignment = plan.assignment_for([device]).with_steps(
-            steps, self.method.local.settings.steps
-        )
-        case = Case(device, assignment, sent, replies.replicated_state(device))
+        replies, assignment = self.replies, self.replies.plan_of(device).assignment_for([device])
+        steps, most = [replies.cohort.steps.get(device, 0)], self.method.local.settings.steps
+        case = Case(device, assignment.with_steps(steps, most), sent, replies.known_state(device))
         if self._last_model is None or not replies.has_state(device):
             return case
         # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.
@@ -325,7 +290,8 @@ class Auditor(RoundHook):
         passed = self._passed.get(device, [])
         if kind == "unanswered" and len(passed) == self.settings.forgive:
             # Strikes that have extended the run stay, or a device could extend it forever.
-            cleared = min(passed[0], self._planned + self._discarded - self.settings.closing - 1)
+            closing_start = self.planned_rounds + self.discarded - self.settings.closing
+            cleared = min(passed[0], closing_start - 1)
             earlier = [finding for finding in earlier if finding.round > cleared]
         count = 1 + sum(finding.kind == kind for finding in earlier)
         limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered

@@ -61,12 +61,8 @@ def join_case(device: int, values: Mapping[str, Any], arrays: _Arrays) -> Case:
 
 def reply_arrays(prefix: str, sent: SentReply) -> dict[str, NDArray[Any]]:
     """The bytes of a reply as arrays, whose names start with `prefix`."""
-    parts = sent._asdict().items()
-    return {
-        f"{prefix}/{name}": np.frombuffer(data, np.uint8)
-        for name, data in parts
-        if data or name == "values"
-    }
+    parts = {name: data for name, data in sent._asdict().items() if data or name == "values"}
+    return {f"{prefix}/{name}": np.frombuffer(data, np.uint8) for name, data in parts.items()}
 
 
 def reply_from_arrays(arrays: _Arrays, prefix: str) -> SentReply:

@@ -6,7 +6,7 @@ the state. The first digest must equal the second digest of the device's last ac
 Otherwise a device could invent a state that explains any reply.
 """
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -43,9 +43,6 @@ class RawReplies:
     """The bytes of a round's replies, including the rejected ones.
 
     Args:
-        estimator: The estimator of the run.
-        plan: The plan of the round.
-        cohort: The devices of the round.
         states: The server's estimator states before the round.
         committed: The digests of the states from which each device may continue; None if replies
             carry no commitments.
@@ -64,25 +61,38 @@ class RawReplies:
         return {i: reply for i, reply in self._sent.items() if i not in self.cohort.excluded}
 
     def add(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        """Keep a reply, and return its index bytes without the commitment.
-
-        Raises:
-            MessageError: The commitment is missing, or does not continue from a known state.
-        """
-        digests: tuple[bytes, ...] = ()
-        if self.committed is not None:
-            allowed = self.committed.get(device, ())
-            digests = self._read_commitment(device, indices[-COMMITMENT_BYTES:], allowed)
-            indices = indices[:-COMMITMENT_BYTES]
-        self._sent[device] = SentReply(values, indices, *digests)
+        """Keep a reply, as `RoundHook.received`; its commitment must continue a known state."""
+        if self.committed is None:
+            self._sent[device] = SentReply(values, indices)
+            return indices
+        indices, data = indices[:-COMMITMENT_BYTES], indices[-COMMITMENT_BYTES:]
+        if len(data) < COMMITMENT_BYTES:
+            reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
+            raise MessageError(reason, key="indices", code="wrong-size")
+        before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
+        if not self.has_state(device):
+            is_known = before == EMPTY_DIGEST
+        else:
+            is_known = before in self.committed.get(device, ()) or (
+                device in self.cohort.recovered
+                and before == state_digest(self.recovered_state(device))
+            )
+        if not is_known:  # no proof of an attack: a restart of both ends can cause it
+            reason = "the reply does not start from the state that the device committed to"
+            raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
+        self._sent[device] = SentReply(values, indices, before, after)
         return indices
+
+    def plan_of(self, device: int) -> RoundPlan:
+        """The plan that a device was sent."""
+        return self.cohort.plans.get(self.cohort.round_of(device), self.plan)
 
     def has_state(self, device: int) -> bool:
         """Return True if a device continues from the state after an earlier reply."""
         accepted = self.plan.last_accepted
         return accepted is not None and accepted[device].next_round > 0
 
-    def replicated_state(self, device: int) -> StateVectors:
+    def known_state(self, device: int) -> StateVectors:
         """The server's copy of a part of a device's state before the round."""
         names = self.estimator.replicated if self.has_state(device) else ()
         return {name: self.states[device][name] for name in names}
@@ -92,34 +102,13 @@ class RawReplies:
         state = self.estimator.recover(self.states.get(device, {}), self.plan.model)
         return private_state(self.estimator, state)
 
-    def _read_commitment(
-        self, device: int, data: bytes, allowed: Sequence[bytes]
-    ) -> tuple[bytes, bytes]:
-        if len(data) < COMMITMENT_BYTES:
-            reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
-            raise MessageError(reason, key="indices", code="wrong-size")
-        before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
-        if not self.has_state(device):
-            is_known = before == EMPTY_DIGEST
-        else:
-            is_known = before in allowed or (
-                device in self.cohort.recovered
-                and before == state_digest(self.recovered_state(device))
-            )
-        if not is_known:  # no proof of an attack: a restart of both ends can cause it
-            reason = "the reply does not start from the state that the device committed to"
-            raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
-        return before, after
-
 
 class CommittedStates:
     """The `DeviceHook` of audits: commits to private states, and keeps them for the auditor."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
-        self._kept = defaultdict[int, deque[tuple[bytes, StateVectors]]](
-            lambda: deque(maxlen=_KEPT_STATES)
-        )
+        self._kept: dict[int, deque[tuple[bytes, StateVectors]]] = {}
 
     def __call__(
         self,
@@ -142,7 +131,7 @@ class CommittedStates:
 
     def _keep(self, device: int, states: DeviceStates) -> bytes:
         state = private_state(self._estimator, states.get(device, NO_STATE).estimator)
-        kept = self._kept[device]
+        kept = self._kept.setdefault(device, deque(maxlen=_KEPT_STATES))
         digest, last = kept[-1] if kept else (EMPTY_DIGEST, {})
         if state.keys() != last.keys() or any(state[name] is not last[name] for name in state):
             digest = state_digest(state)

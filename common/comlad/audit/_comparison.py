@@ -1,4 +1,9 @@
-"""Compare a payload with an honest vector that is known only up to floating-point rounding.
+"""Decide which devices may round differently from the server, and compare their payloads.
+
+Any tolerance is an attack surface, and any attacker can claim different hardware. A device must
+therefore send the server's exact bytes, with two exceptions, both of which need a method without an
+`arithmetic_risk`: the operator lists the device in [audit] heterogeneous, or that key is unset
+and the problem is in float64, where the tolerance is about 1e-12 of a gradient.
 
 Rounding can change a compressor's decision, such as a coordinate in top-k or a quantization level.
 However, given the device's random draws and the scales that it sent, each value is a monotone
@@ -6,6 +11,7 @@ function of its coordinate. It must therefore lie between the results for the tw
 coordinate's interval. Every vector within the intervals passes this test.
 """
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +19,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.aggregation import AGGREGATORS
 from comlad.compression import (
     COMPRESSORS,
     ChunkQuantization,
@@ -29,15 +36,64 @@ from comlad.compression import (
     TopK,
     chain_stages,
 )
+from comlad.engine import Arithmetic
+from comlad.estimators import ESTIMATORS
+from comlad.method import Method
+from comlad.steps import Sgd
 
 Vector = NDArray[Any]
 # The lower and the upper end for each coordinate, float64, shape (2, k).
 _Intervals = NDArray[Any]
+# Returns the device's random draws, restarted in every call.
+_Restart = Callable[[], Draws]
+_Quantizer = Qsgd | TernGrad | ScaledSign | StochasticQuantization
 
 _OUTWARD = np.array([[-1.0], [1.0]])
 # The rounding of a compressor's own arithmetic, in units of the last place.
 _OWN_ROUNDING = 64
 _SEARCH_STEPS = 16
+
+
+def arithmetic_risk(method: Method) -> str | None:
+    """The reason why no tolerance can both pass honest hosts and stop attackers, if any."""
+    objective, stages = method.local.objective, chain_stages(method.compressor)
+    is_random = getattr(objective, "draws_randomly", False)
+    is_coarse = getattr(objective, "has_half_precision", False)
+    risks = {
+        "a local optimizer amplifies rounding errors": method.state.has_optimizer,
+        "the network draws random numbers, which may differ between builds": is_random,
+        "the network computes with fewer than 32 bits, and rounds too coarsely": is_coarse,
+        "the effect of rounding on a custom estimator, compressor or aggregator is unknown": (
+            type(method.estimator) not in ESTIMATORS.builtin.values()
+            or not _is_built_in(method.compressor)
+            or type(method.aggregator.aggregation.rule) not in AGGREGATORS.builtin.values()
+        ),
+        "a server optimizer other than SGD can turn a rounding error into a full step": (
+            type(method.optimizer.step) is not Sgd
+        ),
+        "the compressor can turn a rounding error into a full-size value": any(
+            isinstance(stage, ScaledSign | ChunkQuantization) for stage in stages
+        ),
+    }
+    return next((reason for reason, applies in risks.items() if applies), None)
+
+
+def rounds_alike(method: Method, claimed: Arithmetic, build: str, *, is_match: bool) -> bool:
+    """Return True if a host with the `claimed` arithmetic computes the same bytes as `build`.
+
+    `is_match` tells whether the fingerprints are equal. Without one, only the builds are compared.
+    """
+    if method.local.objective.dtype != np.float64:
+        return is_match if claimed.fingerprint else claimed.build == build
+    # Different builds can agree by chance on the short gradient of a linear model. PyTorch is
+    # irrelevant here, but a process may have imported it.
+    one, other = (re.sub(r", PyTorch \S+ \([^)]*\)", "", each) for each in (claimed.build, build))
+    return one == other and (is_match or not claimed.fingerprint)
+
+
+def has_negligible_tolerance(method: Method) -> bool:
+    """Return True if every device that claims to round differently can have the tolerance."""
+    return method.local.objective.dtype == np.float64 and arithmetic_risk(method) is None
 
 
 @np.errstate(all="ignore")
@@ -46,18 +102,16 @@ def could_give(
     vector: Vector,
     tolerance: Vector | float,
     sent: Payload,
-    draws: Callable[[], Draws],
+    draws: _Restart,
 ) -> bool:
     """Return True if a payload can be the compression of a vector close to `vector`.
 
     Args:
-        compressor: The compressor that the device must use in this round.
         vector: The honest vector as the server computed it, shape (Q,).
         tolerance: The largest allowed difference in a coordinate; a number, or shape (Q,).
         sent: The decoded reply, with finite values.
-        draws: Returns the device's random draws, restarted in every call.
     """
-    if not is_built_in(compressor):
+    if not _is_built_in(compressor):
         return _search(compressor, vector, float(np.max(tolerance)), sent, draws)
     floats, (first, *others) = np.finfo(vector.dtype), chain_stages(compressor)
     rounding = _OWN_ROUNDING * float(floats.eps)
@@ -91,7 +145,7 @@ def could_give(
     return _has_values(others[0], kept, sent, draws_of_values, rounding)
 
 
-def is_built_in(compressor: Compressor) -> bool:
+def _is_built_in(compressor: Compressor) -> bool:
     """Return True if all stages are built in, in which case the comparison is exact."""
     return set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values())
 
@@ -104,11 +158,11 @@ def dense(payload: Payload, like: Vector) -> Vector:
 
 
 def _has_values(
-    stage: Compressor, ends: _Intervals, sent: Payload, draws: Callable[[], Draws], rounding: float
+    stage: Compressor, ends: _Intervals, sent: Payload, draws: _Restart, rounding: float
 ) -> bool:
     if isinstance(stage, ChunkQuantization):
         return _has_levels(stage, ends, sent)
-    if isinstance(stage, Qsgd | TernGrad | ScaledSign | StochasticQuantization):
+    if isinstance(stage, _Quantizer):
         scales = np.frombuffer(sent.value_bytes, "<f8", stage.scale_count)
         if isinstance(stage, StochasticQuantization):
             ends = ends + _OUTWARD * rounding * np.abs(ends).max()
@@ -121,10 +175,7 @@ def _has_values(
 
 
 def _quantized(
-    stage: Qsgd | TernGrad | ScaledSign | StochasticQuantization,
-    ends: _Intervals,
-    scales: Vector,
-    rng: Generator,
+    stage: _Quantizer, ends: _Intervals, scales: Vector, rng: Generator
 ) -> tuple[_Intervals, _Intervals]:
     """The intervals of a quantizer's scales, and of its values given the sent scales."""
     uniforms, magnitudes, scale = rng.random(ends.shape[1]), _magnitudes(ends), scales[0]
@@ -186,11 +237,7 @@ def _within(values: Vector, ends: _Intervals) -> bool:
 
 
 def _search(
-    compressor: Compressor,
-    vector: Vector,
-    tolerance: float,
-    sent: Payload,
-    draws: Callable[[], Draws],
+    compressor: Compressor, vector: Vector, tolerance: float, sent: Payload, draws: _Restart
 ) -> bool:
     """Search for a nearby vector that a custom compressor maps to the reply; may miss one."""
     wanted, pushed = dense(sent, vector), vector

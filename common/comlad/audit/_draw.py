@@ -14,12 +14,9 @@ from comlad.audit._settings import Audit
 
 
 class Draw:
-    """Draws the audited replies of one round.
+    """Draws the audited replies of one round, which `rounds_left` further rounds follow.
 
-    Args:
-        table: The [audit] table, with its defaults.
-        rounds_left: The number of rounds after this one.
-        rng: In a networked run it must not derive from the seed, which attackers may know.
+    In a networked run, `rng` must not derive from the seed, which attackers may know.
     """
 
     def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
@@ -32,12 +29,7 @@ class Draw:
             self._closing_share = 1 / table.closing if rounds_left else 1.0
 
     def devices(self, replied: Iterable[int], distances: Mapping[int, float]) -> list[int]:
-        """Draw the ids of the devices to audit, ascending.
-
-        Args:
-            replied: The ids of the devices with an accepted or rejected reply.
-            distances: The distance of each reply from the aggregate. The default is the largest.
-        """
+        """Draw ascending device ids. A reply without a distance counts as the farthest."""
         left, drawn = sorted(replied), []
         for by_distance in self._by_distance[: len(left)]:
             weights = _weights(left, distances) if by_distance else [1.0] * len(left)

@@ -22,10 +22,9 @@ class KeptReplies:
         self._states = defaultdict[int, dict[bytes, StateVectors]](dict)
 
     def verify(self, *, is_drawn: bool) -> dict[int, str]:
-        """Follow the open round; call this once its replies have arrived.
+        """Follow the open round once its replies have arrived.
 
-        Returns:
-            If the round is drawn, the fault in each device's reply, or an empty string if none.
+        If the round is drawn, return the fault in each device's reply, or an empty string if none.
         """
         replies, sent = self._auditor.replies, self._auditor.replies.sent
         if self._has_commitments:

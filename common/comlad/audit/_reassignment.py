@@ -22,10 +22,7 @@ _FORGOTTEN = 0.01
 class Reassignment(RoundHook):
     """Changes the permutation of runs in which each device computes one subset.
 
-    Args:
-        roster: Knows the devices whose replies are still on their way.
-        copies: The subsets that only repeat data, and need no substitute.
-        saved: The hook's state in the snapshot from which the run resumes.
+    `copies` are the subsets that only repeat data, and need no substitute.
     """
 
     name = "reassignment"

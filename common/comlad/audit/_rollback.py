@@ -25,21 +25,23 @@ from comlad.engine import (
     Assignment,
     Cohort,
     DeviceGroup,
-    DeviceStates,
     HookState,
     LastAccepted,
-    Roster,
     RoundHook,
     RoundPlan,
     ServerState,
-    device_messages,
     plan_round,
+    run_devices,
 )
-from comlad.estimators import Vector
+from comlad.estimators import StateVectors, Vector
 from comlad.rng import device_key
 from comlad.runs import RollbackRecord
 
 _STEP = "step/"
+
+# The states from which an honest device may continue. They are keyed by `LastAccepted.next_round`,
+# because a skipped round discards the new state.
+HonestStates = dict[int, list[StateVectors]]
 
 
 class Rollback(RoundHook):
@@ -48,30 +50,14 @@ class Rollback(RoundHook):
     The history has one entry for each round that is part of the model, up to [audit] history_mb.
     It keeps the first rounds, because a later model is clean only if all earlier updates are.
 
-    Args:
-        auditor: Excludes devices, and has the replies of the open round.
-        roster: Forgets the replies that are in transit at a rollback.
-        rounds: T.
-        start: The server's state before the next round.
-        saved: The hook's state in the snapshot from which the run resumes.
-
     Attributes:
-        history: One entry for each round that is part of the model.
         last: The result of the search in the last closed round; None if it had none.
     """
 
     name = "rollback"
 
-    def __init__(
-        self,
-        auditor: Auditor,
-        roster: Roster,
-        *,
-        rounds: int,
-        start: ServerState,
-        saved: HookState | None = None,
-    ) -> None:
-        self._auditor, self._method, self._roster = auditor, auditor.method, roster
+    def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
+        self._auditor, self._method = auditor, auditor.method
         values, arrays = saved or ({"searched": (), "unchecked": ()}, {})
         self.history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
         self._searched = set[int](values["searched"])
@@ -79,8 +65,7 @@ class Rollback(RoundHook):
         self._unchecked = set[int](values["unchecked"])
         self._found: tuple[RollbackRecord, int | None] | None = None  # with the entry to restore
         self.last: RollbackRecord | None = None
-        self._planned = rounds
-        auditor.rounds = max(auditor.rounds, rounds + start.discarded)
+        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded)
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         self._before = state
@@ -100,7 +85,7 @@ class Rollback(RoundHook):
         if not (devices := self.suspects):
             return
         recomputed, first, is_wrong = 0, None, False
-        for position, is_wrong in self._recompute(devices):
+        for position, _, is_wrong in self.recompute({device: {} for device in devices}):
             recomputed += 1
             if is_wrong:
                 first = position
@@ -125,9 +110,9 @@ class Rollback(RoundHook):
         entry = self.history[position] if len(self.history) else {"model": initial_model()}
         self.history.truncate(position)
         self._auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
-        self._unchecked, self._roster.busy = set(), {}
+        self._unchecked, self._auditor.roster.busy = set(), {}
         discarded, model = state.round - position, entry["model"]
-        self._auditor.rounds = max(self._auditor.rounds, self._planned + discarded)
+        self._auditor.rounds = max(self._auditor.rounds, self._auditor.planned_rounds + discarded)
         self.last = self.last._replace(
             restored=int(entry["round"][0]) if "round" in entry else state.discarded,
             discarded=discarded - state.discarded,
@@ -149,10 +134,10 @@ class Rollback(RoundHook):
         plan, cohort, sent = replies.plan, replies.cohort, replies.sent
         rows, digests = [], b""
         for device in sorted(cohort.accepted):
-            own = cohort.plans.get(cohort.round_of(device), plan)
+            own = replies.plan_of(device)
             last = own.last_accepted[device].next_round if own.last_accepted else 0
             rows.append((device, own.round, last, cohort.steps.get(device, 0)))
-            digests += reply_digest(sent[device].values, sent[device].indices)
+            digests += _digest(sent[device].values, sent[device].indices)
         arrays = {
             "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
             "model": before.model,
@@ -166,28 +151,41 @@ class Rollback(RoundHook):
         }
         return {name: array for name, array in arrays.items() if array is not None}
 
-    def _recompute(self, devices: list[int]) -> Iterator[tuple[int, bool]]:
-        """Run these devices honestly. Yield the position of each reply, and whether it differs."""
+    def recompute(
+        self, states: dict[int, HonestStates], start: int = 0, *, allows_recovery: bool = False
+    ) -> Iterator[tuple[int, int, bool]]:
+        """Run devices honestly, and yield each reply's position, round, and whether it differs.
+
+        Args:
+            states: By device id, the states at position `start` of the history; updated in place.
+            allows_recovery: If true, a device that fetched a state from the server may use it.
+        """
         method, positions = self._method, dict[int, int]()  # by round
-        # By device id and `LastAccepted.next_round`. A skipped round leads to a state never used.
-        states: dict[int, dict[int, DeviceStates]] = {device: {} for device in devices}
-        for position in range(len(self.history)):
+        for position in range(start, len(self.history)):
             entry = self.history[position]
             positions[int(entry["round"][0])] = position
+            for device in states.keys() & entry["recovered"].tolist() if allows_recovery else ():
+                for each in (each for last, each in states[device].items() if last):
+                    known = {name: each[0][name] for name in method.estimator.replicated}
+                    each.append(method.estimator.recover(known, entry.get("sent", entry["model"])))
             rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
             for (device, round, last, steps), digest in rows:
                 if device not in states:
                     continue
                 planned = entry if positions[round] == position else self.history[positions[round]]
-                assignment = self.assignment(planned, device, last, steps)
+                assignment = self._assignment(planned, device, last, steps)
                 group = DeviceGroup(method, (device,), (device_key(method.seed, device),))
-                before = states[device].get(last, {})
-                (own,), after = device_messages(group, assignment, before)
+                before = states[device].get(last, [{}])
+                after = [
+                    run.state_after(0, own)
+                    for run in (run_devices(group, assignment, [each]) for each in before)
+                    if (own := run.payloads[0]) is not None
+                    and _digest(own.value_bytes, own.index_bytes) == digest.tobytes()
+                ]
                 states[device] = {last: before, round + 1: after}
-                assert own is not None  # an honest device always replies
-                yield position, reply_digest(own.value_bytes, own.index_bytes) != digest.tobytes()
+                yield position, round, not after
 
-    def assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
+    def _assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
         """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
         method, model = self._method, entry.get("sent", entry["model"])
         round, full_round, max_staleness = entry["round"].tolist()
@@ -201,6 +199,6 @@ class Rollback(RoundHook):
         )
 
 
-def reply_digest(values: Buffer, indices: bytes) -> bytes:
+def _digest(values: Buffer, indices: bytes) -> bytes:
     """Unlike `SentReply.digest`, this omits the commitments, and fixes where the values end."""
     return sha256(sha256(values).digest() + indices).digest()

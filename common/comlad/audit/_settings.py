@@ -1,10 +1,9 @@
 """The [audit] table."""
 
 from dataclasses import dataclass, replace
-from math import inf
 from typing import Any
 
-from comlad.config import require
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.estimators import ByzVrMarina
 from comlad.method import StateLayout
@@ -16,7 +15,7 @@ MAX_TOLERANCE = 1e-2
 
 
 @dataclass(frozen=True, slots=True)
-class Audit:
+class Audit(Validated):
     """The [audit] table: the server recomputes random replies, and bans devices that cheat.
 
     Args:
@@ -50,35 +49,26 @@ class Audit:
     """
 
     per_round: int | float | None = None
-    alert: int | None = None
+    alert: NonNegativeInt | None = None
     by_distance: float = 0.5
-    strikes: int = 1
-    unanswered: int = 3
-    forgive: int = 5
+    strikes: PositiveInt = 1
+    unanswered: PositiveInt = 3
+    forgive: PositiveInt = 5
     heterogeneous: tuple[int, ...] | None = None
-    closing: int = 10
+    closing: NonNegativeInt = 10
     rollback: bool = True
-    history_mb: int | float = 256
-    lookback: float = 2.0
+    history_mb: int | NonNegativeFloat = 256
+    lookback: NonNegativeFloat = 2.0
     reassign: bool = True
     revoke: bool = True
     keep_replies: bool = False
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         count = self.per_round
         require(count is None or count > 0, "per_round", count, "must be above 0")
-        require((self.alert or 0) >= 0, "alert", self.alert, "must be at least 0")
         share, hint = self.by_distance, "replies near the aggregate must be audited too"
         require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
-        require(self.strikes >= 1, "strikes", self.strikes, "must be at least 1")
-        require(self.unanswered >= 1, "unanswered", self.unanswered, "must be at least 1")
-        require(
-            0 <= self.lookback < inf, "lookback", self.lookback, "must be finite and at least 0"
-        )
-        require(self.forgive >= 1, "forgive", self.forgive, "must be at least 1")
-        require(self.closing >= 0, "closing", self.closing, "must be at least 0")
-        size = self.history_mb
-        require(0 <= size < inf, "history_mb", size, "must be finite and at least 0")
 
     @property
     def added_rounds(self) -> int:

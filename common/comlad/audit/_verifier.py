@@ -1,7 +1,7 @@
 """Recompute one reply, and decide whether an honest device could have sent it.
 
 A host with the server's arithmetic must pass the first of three tests. A host that may round
-differently (see `_tolerance`) must pass any one of them:
+differently (see `_comparison`) must pass any one of them:
 
 1. It has exactly the bytes that the server computes.
 2. It comes from a vector within 2τ of the server's, where τ is the rounding bound times S.
@@ -41,9 +41,6 @@ class Case:
     """A reply to audit.
 
     Args:
-        device: The id of the device.
-        assignment: The device's part of the round's plan.
-        sent: The device's reply.
         known: The server's copy of a part of the device's state before the round.
         before: The private state before the round; None until the device has uploaded it.
         after: The private state after the round; None unless it was needed and uploaded.
@@ -96,10 +93,8 @@ class _Computed(NamedTuple):
 class Verifier:
     """Verifies the replies to a method. It must be used by one thread at a time.
 
-    Args:
-        method: The stages whose replies are recomputed.
-        heterogeneous: The devices that may round differently (default: all). With a local
-            optimizer none may, because AdamW turns a rounding error into a full step.
+    The `heterogeneous` devices may round differently (default: all). With a local optimizer none
+    may, because AdamW turns a rounding error into a full step.
     """
 
     def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
@@ -122,15 +117,15 @@ class Verifier:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
         scale, honest = max(scale, own.largest) if own.largest < _HUGE else scale, own.payload
-        if self._is_exact or case.device not in self._heterogeneous:
-            return self._compare_exactly(case, own, scale)
-        if not own.largest < _HUGE:
-            return Verdict(scale)
         if _has_bytes(honest, sent) and (
             not sent.after or state_digest(own.state_after(honest)) == sent.after
         ):
             return Verdict(scale)
-        return self._compare(case, own, honest, scale)
+        expected = dense(honest, own.residual)
+        # An exact comparison applies even to huge vectors, which a forged state can cause.
+        if self._is_exact or case.device not in self._heterogeneous:
+            return Verdict(scale, self._difference(case, honest, expected), expected=expected)
+        return self._compare(case, own, expected, scale) if own.largest < _HUGE else Verdict(scale)
 
     @np.errstate(all="ignore")
     def state_after(self, case: Case) -> StateVectors:
@@ -139,11 +134,7 @@ class Verifier:
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
-        """Check that a reply near x_0 can be recomputed, and return S.
-
-        Raises:
-            ConfigError: The reply is not deterministic, or is too sensitive to rounding.
-        """
+        """Return S near x_0; raises ConfigError if a reply there cannot be reproduced."""
         assignment = plan_round(self._method, initial).assignment_for([0])
         model = assignment.model.copy()
         model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
@@ -178,23 +169,18 @@ class Verifier:
             raise MessageError("its values are not finite", key="values", code="not-finite")
         return payload
 
-    def _compare_exactly(self, case: Case, own: _Computed, scale: float) -> Verdict:
-        """Apply only the first test, even to huge vectors, which a forged state can cause."""
-        honest = own.payload
-        expected = dense(honest, own.residual)
+    def _difference(self, case: Case, honest: Payload, expected: Vector) -> str:
+        """The reason why a reply fails the first test."""
         if _has_bytes(honest, case.sent):
-            if case.sent.after in (b"", state_digest(own.state_after(honest))):
-                return Verdict(scale)
-            return Verdict(scale, _WRONG_STATE, expected=expected)
+            return _WRONG_STATE
         try:
-            reason = _describe(dense(self.read(case), expected), expected)
+            return _describe(dense(self.read(case), expected), expected)
         except MessageError as error:
-            reason = f"its reply is invalid: {error}"
-        return Verdict(scale, reason, expected=expected)
+            return f"its reply is invalid: {error}"
 
-    def _compare(self, case: Case, own: _Computed, honest: Payload, scale: float) -> Verdict:
+    def _compare(self, case: Case, own: _Computed, expected: Vector, scale: float) -> Verdict:
         """Apply the second and the third test."""
-        expected, tolerance = dense(honest, own.residual), 2 * self._rounding * scale
+        tolerance = 2 * self._rounding * scale
         try:
             payload = self.read(case)
         except MessageError as error:
@@ -274,9 +260,8 @@ def _is_near(sent: StateVectors, own: StateVectors, allowed: Vector) -> bool:
 
 def _excess(one: StateVectors, other: StateVectors, allowed: Vector) -> float:
     """The largest amount by which the difference in a coordinate exceeds `allowed`."""
-    return max(
-        (float((np.abs(one[name] - other[name]) - allowed).max()) for name in one), default=0
-    )
+    excesses = (np.abs(one[name] - other[name]) - allowed for name in one)
+    return max((float(each.max()) for each in excesses), default=0)
 
 
 def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]:

@@ -9,7 +9,7 @@ import pytest
 from audit_trials import COMPRESSOR_TABLES
 from samples import draws, fresh_rng
 
-from comlad.audit import could_give
+from comlad.audit._comparison import could_give
 from comlad.compression import COMPRESSORS, Compressor, Natural, chain_compressors, chain_stages
 
 RANDOM = {"kind": "random-sparsification", "keep": 20}

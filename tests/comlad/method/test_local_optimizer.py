@@ -17,8 +17,7 @@ from comlad.audit import Auditor
 from comlad.audit._commitments import state_digest
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.method import TRAINED_ROUNDS
-from comlad.method._local_steps import LocalTraining
+from comlad.method._local_steps import TRAINED_ROUNDS, LocalTraining
 from comlad.runs import Participation
 from comlad.session import Simulation
 
@@ -131,7 +130,7 @@ def test_a_forged_state_fails_the_audit(name: str, value: float) -> None:
     case = replace(case, before=forged, sent=case.sent._replace(before=state_digest(forged)))
 
     assert not verdict.reason
-    assert audit._verifier.verify(case, 0.0).reason
+    assert audit.verifier.verify(case, 0.0).reason
 
 
 def test_a_rate_of_one_averages_the_models() -> None:

@@ -91,11 +91,11 @@ class Audits(Feature):
     ) -> Iterator[RoundHook]:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
-        given: dict[str, Any] = {"rounds": self.experiment.rounds, "start": start}
-        auditor = Auditor(self.settings, method, roster, **given, saved=saved.get(Auditor.name))
+        rounds, own = self.experiment.rounds, saved.get(Auditor.name)
+        auditor = Auditor(self.settings, method, roster, rounds=rounds, start=start, saved=own)
         yield auditor
         if self.settings.rollback:
-            yield (rollback := Rollback(auditor, roster, **given, saved=saved.get(Rollback.name)))
+            yield (rollback := Rollback(auditor, saved.get(Rollback.name)))
             if auditor.has_commitments and self.settings.strikes == 1:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
