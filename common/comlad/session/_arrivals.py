@@ -1,13 +1,17 @@
-"""Sources of arrivals, which decide when the replies of a simulation reach the server."""
+"""The simulated network, and the sources of arrivals that decide when it delivers replies."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any, Protocol
+from dataclasses import dataclass, replace
+from itertools import repeat
+from typing import Any
 
 from comlad.engine import Cohort, Roster
 from comlad.errors import RoundError
-from comlad.runs import Participation
+from comlad.runs import Direction, Participation
+from comlad.session._session import OpenRound
+from comlad.session._simulated_devices import SimulatedDevices
+from comlad.wire import encode_report, parse_report, reply_bound, reply_size
 
 # A simulated process is identified by the ids of its devices.
 Process = tuple[int, ...]
@@ -15,24 +19,95 @@ Process = tuple[int, ...]
 _UNRESTRICTED = Participation()
 
 
-class Network(Protocol):
-    """The simulated processes during one round. Times are simulated seconds since the start."""
+@dataclass(eq=False)
+class Network:
+    """The simulated processes during one round. Times are simulated seconds since the start.
 
-    @property
-    def processes(self) -> Sequence[Process]:
-        """All processes that have not been banned."""
+    Args:
+        processes: All processes that have not been banned.
+        models: The `Broadcast.model_id` of the model that each process has; updated in place.
+    """
+
+    opened: OpenRound
+    roster: Roster
+    devices: SimulatedDevices
+    processes: Sequence[Process]
+    models: dict[Process, int | None]
+    is_replay: bool
+
+    def __post_init__(self) -> None:
+        self._count, self._deferred = self.roster.devices.count, set[int]()
+        self._models_before = dict(self.models)
 
     def send(self, devices: Iterable[int], now: float) -> None:
         """Send the open round to the free participants among these devices."""
+        opened, cohort = self.opened, self.opened.cohort
+        drawn = cohort.devices if cohort.participants is None else cohort.participants
+        free = set(devices).intersection(drawn).difference(cohort.sent, cohort.late)
+        processes = self._processes_of(free)
+        self.roster.sent(cohort, free, now)
+        opened.broadcast.count_simulated(processes, self.models, opened.byte_count)
+        self.models.update(zip(processes, repeat(opened.broadcast.model_id)))
+        if opened.plan.max_staleness:
+            self.devices.compute(free)
 
     def message_bytes(self, process: Process) -> tuple[int, int]:
         """The sizes of the Round and the Reply of a process that was just sent the open round."""
+        opened, payloads = self.opened, self.devices.payloads
+        down = opened.broadcast.size(process, self._models_before[process])
+        if not self.devices.deferred.isdisjoint(process):  # their replies are not computed yet
+            return down, reply_bound(opened.replies.method, len(process))
+        return down, reply_size(opened.plan, map(payloads.get, process))
 
     def deliver(self, devices: Collection[int], now: float) -> None:
         """Pass the replies of these devices to the server, which drops those that have expired."""
+        cohort = self.opened.cohort
+        arrived = cohort.owing.intersection(devices)
+        self.roster.replied(cohort, devices, now)
+        # Attacks on the cache are computed last. Until then they count toward the quorum.
+        if deferred := arrived & self.devices.deferred & cohort.missing:
+            self._deferred |= deferred
+            cohort.accept(*deferred)
+        self._receive(arrived - self.devices.deferred)
 
     def count_expired(self, process: Process, size: int) -> None:
         """Count the message bytes of a reply that has arrived too late."""
+        self.opened.byte_count.add_message(Direction.UP, [process], size)
+
+    def finish(self) -> None:
+        """Deliver the replies that wait for the end of the round."""
+        opened, cohort = self.opened, self.opened.cohort
+        if self.is_replay and not opened.plan.max_staleness:  # every Round is answered
+            silent = filter(cohort.arrived.isdisjoint, self._processes_of(cohort.sent))
+            opened.inbox.receive_simulated([*silent], [None] * self._count)
+        if self._deferred:
+            self.devices.compute_deferred(self._deferred)
+            cohort.missing |= cohort.accepted & self._deferred
+            cohort.accepted -= self._deferred
+            self._receive(self._deferred)
+
+    def _receive(self, devices: set[int]) -> None:
+        opened, computed = self.opened, self.devices.payloads
+        payloads = [computed.get(i) if i in devices else None for i in range(self._count)]
+        opened.inbox.receive_simulated(self._processes_of(devices), payloads)
+        for process in self._processes_of(devices) if self.devices.metrics else ():
+            self._report(process, devices)
+
+    def _report(self, process: Process, devices: set[int]) -> None:
+        """Send the Report that precedes the reply of these devices."""
+        opened, computed = self.opened, self.devices.metrics
+        metrics = [computed.pop(i, {}) if i in devices else {} for i in process]
+        if any(metrics):
+            round = opened.cohort.round_of(min(devices.intersection(process)))
+            message = encode_report(round, metrics)
+            opened.byte_count.add_message(Direction.UP, [process], len(message))
+            if not self.is_replay:  # a replay uses the recorded reports
+                opened.reports |= parse_report(message, process)[1]
+
+    def _processes_of(self, devices: set[int]) -> Sequence[Process]:
+        if len(devices) == self._count:
+            return self.processes
+        return [process for process in self.processes if not devices.isdisjoint(process)]
 
 
 class ArrivalSource:

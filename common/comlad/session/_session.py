@@ -18,6 +18,7 @@ import numpy as np
 
 from comlad.engine import (
     Cohort,
+    DeviceGroup,
     DeviceStates,
     HookState,
     Outcome,
@@ -32,6 +33,7 @@ from comlad.engine import (
 from comlad.errors import RoundError
 from comlad.estimators import StateVectors, Vector
 from comlad.method import Method
+from comlad.network import Fleet
 from comlad.runs import (
     ByteCount,
     Estimates,
@@ -50,6 +52,8 @@ from comlad.session._selection import Best, Selection
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast, Inbox
 
+_Ids = Collection[int]
+
 
 class Job(Protocol):
     """The interface through which a session sees a run; `comlad.experiment.prepare` makes one."""
@@ -63,6 +67,21 @@ class Job(Protocol):
     @property
     def evaluation(self) -> Evaluation:
         """The schedule of evaluations."""
+
+    @property
+    def samples(self) -> Mapping[int, int]:
+        """The sample count that each simulated device claims; empty if replies are unweighted."""
+
+    @property
+    def shares_initial_model(self) -> bool:
+        """True if devices can compute x_0 themselves."""
+
+    @property
+    def fleet(self) -> Fleet | None:
+        """The links and speeds of the devices; None if time is not simulated."""
+
+    def device_group(self) -> DeviceGroup:
+        """Create all N devices; raises ConfigError if they cannot run in this process."""
 
     def initial_model(self) -> Vector:
         """x_0, shape (Q,)."""
@@ -188,23 +207,18 @@ class Session:
         self.failure: RoundError | None = None
         self._job, self.method, self.roster = job, job.method, job.roster()
         if snapshot is None:
-            model, buffers = job.initial_model(), job.initial_buffers()
+            model, self.totals = job.initial_model(), Totals(self.method.device_count)
             sent = self.method.downlink.start(model, {})
-            self.state = ServerState(0, model, sent=sent, buffers=buffers)
-            self._initial = job.evaluate(model, buffers=buffers)
-            self.totals = Totals(self.method.device_count)
+            self.state = ServerState(0, model, sent=sent, buffers=job.initial_buffers())
+            self.hooks = job.hooks(self.roster, self.state, {})
+            self.replace_job(job)
         else:
-            self.state = snapshot.server_state(self.method)
-            self._initial, self.totals = snapshot.summary["initial"], snapshot.totals()
-            self.roster.samples, self.roster.last_excluded = (
-                snapshot.samples(),
-                self.totals.excluded,
-            )
-        saved = snapshot.hook_states() if snapshot else {}
-        self.hooks = job.hooks(self.roster, self.state, saved)
-        self._selection = Selection(job.evaluation).restored(saved.get("selection"))
-        if snapshot is None:
-            self._select_initial()
+            self.state, self.totals = snapshot.server_state(self.method), snapshot.totals()
+            self.roster.samples, saved = snapshot.samples(), snapshot.hook_states()
+            self.roster.last_excluded = self.totals.excluded
+            self.hooks = job.hooks(self.roster, self.state, saved)
+            self._initial: Metrics = snapshot.summary["initial"]
+            self._selection = Selection(job.evaluation).restored(saved.get("selection"))
         self.is_resumable = True  # false once the model has diverged
         # After the last round in the totals, and after the last round that has a record.
         self._recorded = self._latest = self._capture(self.state)
@@ -243,14 +257,10 @@ class Session:
     def replace_job(self, job: Job) -> None:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
         self._job, self._initial = job, job.evaluate(self.state.model, buffers=self.state.buffers)
-        self._select_initial()
+        self._selection = Selection(job.evaluation).after_server(self.state, self._initial)
         self._recorded = self._latest = self._capture(self.state)
 
-    def _select_initial(self) -> None:
-        selection = Selection(self._job.evaluation)
-        self._selection = selection.after_server(self.state, self._initial)
-
-    def open_round(self, connected: Collection[int] | None = None) -> OpenRound:
+    def open_round(self, connected: _Ids | None = None) -> OpenRound:
         """Plan the next round, drawing its participants from the connected devices."""
         cohort = self.roster.open(self.state.round, connected, self.state.cache)
         cohort.plans, max_staleness = self.plans, self.roster.devices.max_staleness
@@ -285,9 +295,7 @@ class Session:
             self._selection = self._selection.after_sites(plan, sites)
         return ClosedRound(opened, self.state, outcome, frozenset(self.roster.busy), sites)
 
-    def add_final_reports(
-        self, reports: Mapping[int, SiteReport], missing: Collection[int] = ()
-    ) -> None:
+    def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
         """Add the reports on the final model to the summary; those of `missing` may be late."""
         devices, state = self.roster.devices, self._recorded.state
         sites = self._sites(state.round, reports, range(devices.count), missing, devices.tolerated)
@@ -296,12 +304,7 @@ class Session:
         self._recorded = self._recorded._replace(selection=selection)
 
     def _sites(
-        self,
-        round: int,
-        reports: Mapping[int, SiteReport],
-        asked: Collection[int],
-        missing: Collection[int],
-        f: int,
+        self, round: int, reports: Mapping[int, SiteReport], asked: _Ids, missing: _Ids, f: int
     ) -> SiteEvaluation:
         """Select the reports on x_t of the devices that were asked and are not excluded."""
         valid = {*asked}.difference(self.roster.last_excluded)
@@ -317,9 +320,7 @@ class Session:
         Call this once for each round, in order. A server makes the three calls separately, so that
         further rounds can close during an evaluation.
         """
-        record = self.new_record(closed, seconds)
-        if simulated_seconds is not None:
-            record = replace(record, simulated_seconds=simulated_seconds)
+        record = self.new_record(closed, seconds, simulated_seconds)
         if self.is_evaluated(closed):
             record = replace(record, metrics=self.evaluation(closed)())
         return self.add(record)
@@ -337,8 +338,10 @@ class Session:
         stops_by_server = evaluation.patience is not None and evaluation.monitored in self._initial
         return stops_by_server and self.is_evaluated(closed)
 
-    def new_record(self, closed: ClosedRound, seconds: float) -> RoundRecord:
-        """Create a round's record without its metrics. The record holds no model."""
+    def new_record(
+        self, closed: ClosedRound, seconds: float, now: float | None = None
+    ) -> RoundRecord:
+        """Create a round's record without metrics or models; `now` is the simulated time."""
         opened, state, outcome, *_ = closed
         cohort, sent = opened.cohort, opened.byte_count.totals()
         participation = closed.participation()
@@ -363,6 +366,7 @@ class Session:
             suspects=outcome.suspects,
             stray=tuple(opened.replies.stray),
             seconds=seconds,
+            simulated_seconds=now,
             sites=closed.sites.combined() if closed.sites else {},
             staleness={i: cohort.round - update.round for i, update in aggregated.items()},
         )

@@ -6,8 +6,9 @@ accepted, so a reply that is in transit can be recomputed from its plan when a r
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
+from comlad.audit import Auditor, CommittedStates
 from comlad.compression import Payload
 from comlad.engine import (
     NO_STATE,
@@ -26,23 +27,20 @@ from comlad.engine import (
     states_after_round,
     with_cache_view,
 )
+from comlad.runs import ByteCount, Direction, Participation
 from comlad.session._session import OpenRound
+from comlad.wire import count_state_message, encode_state_request, state_chunks
 
 Observer = Callable[[Assignment, Sequence[Payload | None]], object]
 
 
+@dataclass(eq=False)
 class SimulatedDevices:
-    """Runs the devices of all processes.
-
-    Args:
-        group: All N devices.
-        attackers: The devices that are Byzantine in every round.
-        states: The devices' states after their last accepted replies.
-        hooks: Append their trailers to the replies.
-        observe: Called with each assignment and its payloads.
-        local_steps: As `ArrivalSource.local_steps`.
+    """Runs all N devices; see `Simulation` for `observe`, and `ArrivalSource` for `local_steps`.
 
     Attributes:
+        attackers: The devices that are Byzantine in every round.
+        states: The devices' states after their last accepted replies.
         payloads: The replies that have been computed, by device id; None for an empty reply.
         metrics: The metrics that devices report with these replies, by device id.
         omniscient: The attackers that use the honest devices' updates.
@@ -50,28 +48,25 @@ class SimulatedDevices:
         remote: The attackers that were separate processes in the run that is being replayed.
     """
 
-    def __init__(
-        self,
-        group: DeviceGroup,
-        attackers: frozenset[int],
-        states: DeviceStates,
-        hooks: Sequence[DeviceHook],
-        observe: Observer,
-        *,
-        local_steps: Callable[[int], Mapping[int, int]],
-    ) -> None:
-        self._local_steps = local_steps
-        self.group, self.states, self._hooks, self._observe = group, states, hooks, observe
-        self.omniscient = attackers if is_omniscient(group) else frozenset[int]()
+    group: DeviceGroup
+    attackers: frozenset[int]
+    states: DeviceStates
+    hooks: Sequence[DeviceHook]
+    observe: Observer
+    local_steps: Callable[[int], Mapping[int, int]]
+
+    def __post_init__(self) -> None:
+        self.omniscient = self.attackers if is_omniscient(self.group) else frozenset[int]()
         self.deferred = self.remote = frozenset[int]()
         self.payloads: dict[int, Payload | None] = {}
         self.metrics: dict[int, Mapping[str, float]] = {}
         self._after: dict[int, DeviceState] = {}  # the states if these replies are accepted
         self._simulated: dict[int, DeviceStates] = {}  # by attacker; see `_compute_remote`
 
-    def open(self, opened: OpenRound, lost: Collection[int]) -> None:
-        """Start a round, in which the `lost` devices fetch their state from the server."""
-        self._opened, cohort, old = opened, opened.cohort, self.states
+    def open(self, opened: OpenRound, recorded: Participation) -> None:
+        """Start a round, in which the `recovered` devices fetch their state from the server."""
+        self._opened, cohort, old, lost = opened, opened.cohort, self.states, recorded.recovered
+        self.remote = self.attackers if recorded.was_networked else frozenset()
         self.deferred = self.omniscient if opened.attack_sees_cache else frozenset()
         estimator, known = self.group.method.estimator, opened.estimator_states
         for plan in self._plans(cohort.devices) if cohort.late else [opened.plan]:
@@ -140,18 +135,16 @@ class SimulatedDevices:
         group = group.of_slots(assignment.slots)
         if not group.devices:
             return before
-        if steps := self._local_steps(plan.round):
+        if steps := self.local_steps(plan.round):
             counts = [steps.get(device, 0) for device in group.devices]
             assignment = assignment.with_steps(counts, group.method.local.settings.steps)
         payloads, after = device_messages(group, assignment, before)
-        self._observe(assignment, payloads)
+        self.observe(assignment, payloads)
         if (evaluator := group.method.local.evaluator) is not None:
-            for device in group.devices:
-                self.metrics[device] = evaluator.round_metrics(
-                    device, plan.round, assignment.model, assignment.buffers
-                )
+            received = plan.round, plan.model, plan.buffers
+            self.metrics |= {i: evaluator.round_metrics(i, *received) for i in group.devices}
         self._opened.cohort.declined |= group.method.local.declined(group.devices)
-        for hook in self._hooks:
+        for hook in self.hooks:
             payloads = hook(group.devices, payloads, before, after)
         self.payloads.update(zip(group.devices, payloads, strict=True))
         own = {i: after[i] for i in group.devices if i in after} if plan.max_staleness else after
@@ -172,3 +165,35 @@ class SimulatedDevices:
             before = {**self._simulated.get(devices[0], {}), **own}
             after = self._compute(self.group, replace(plan, participants=tuple(devices)), before)
             self._simulated |= dict.fromkeys(devices, after)
+
+
+class SimulatedAudits:
+    """Answers an auditor's requests for states; `recorded` is the round that is being replayed."""
+
+    def __init__(self, auditor: Auditor, processes: Sequence[tuple[int, ...]]) -> None:
+        self._auditor, self._committed = auditor, CommittedStates(auditor.method.estimator)
+        self._streams = {device: devices for devices in processes for device in devices}
+        self.device_hooks = [self._committed] if auditor.has_commitments else []
+
+    def closing(self, recorded: Participation) -> None:
+        self._auditor.forced = recorded.audit.audited if recorded.audit else None
+
+    def closed(self, byte_count: ByteCount, recorded: Participation) -> None:
+        """Complete the audits of a round before it is recorded, and count their bytes."""
+        audit = self._auditor.audit
+        while not audit.is_complete:
+            states = {}
+            for request in audit.wanted():
+                device, stream = request.device, self._streams[request.device]
+                states[device] = self._committed.find(*request)
+                asked = encode_state_request(request)
+                count_state_message(byte_count, Direction.DOWN, stream, device, asked)
+                for chunk in state_chunks(request, states[device]):
+                    count_state_message(byte_count, Direction.UP, stream, device, chunk)
+            audit.compute(states)
+        if recorded.audit is None:
+            self._auditor.conclude()
+        else:  # the findings of the recorded run replace those of this one
+            self._auditor.add(recorded.audit.findings)
+            model, replies = audit.digests()
+            audit.record = replace(recorded.audit, model_sha256=model, replies_sha256=replies)

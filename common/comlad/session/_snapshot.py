@@ -115,10 +115,15 @@ class Snapshot:
         )
 
     def with_transit(
-        self, busy: Mapping[int, int], plans: Mapping[int, RoundPlan], clock: Mapping[str, Any]
+        self,
+        busy: Mapping[int, int],
+        plans: Mapping[int, RoundPlan],
+        clock: Mapping[str, Any],
+        bases: tuple[SentModel | None, RoundPlan | None],
     ) -> "Snapshot":
-        """Add the round that each busy device was sent, and the state of a simulated clock."""
-        tree = {
+        """Add each busy device's round, a simulated clock, and the bases of the next downloads."""
+        sent, base = bases
+        in_transit = {
             round: {
                 "devices": np.array([device for device in busy if busy[device] == round]),
                 "model": plan.model,
@@ -128,16 +133,10 @@ class Snapshot:
             }
             for round, plan in plans.items()
         }
+        downlink = sent and sent.to_arrays(len(sent.updates))
+        tree = {"busy": in_transit, "downlink": downlink, "delta_base": base and base.model}
         summary = {**self.summary, "clock": clock} if clock else self.summary
-        return Snapshot(self.round, {**self.arrays, **_flatten({"busy": tree})}, summary)
-
-    def with_downlink(self, sent: SentModel | None, base: RoundPlan | None) -> "Snapshot":
-        """Add the earlier updates and the last plan's model, which shorten the next downloads."""
-        tree = {
-            "downlink": sent and sent.to_arrays(len(sent.updates)),
-            "delta_base": base and base.model,
-        }
-        return replace(self, arrays={**self.arrays, **_flatten(tree)})
+        return Snapshot(self.round, {**self.arrays, **_flatten(tree)}, summary)
 
     def delta_base(self, method: Method, state: ServerState) -> RoundPlan | None:
         """The plan from which the next broadcast may be a delta, if it was saved."""
