@@ -40,7 +40,7 @@ from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.session import simulate
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, Inbox, ModelCopy, RoundDecoder, encode_ready
+from comlad.wire import Broadcast, Inbox, ModelCopy, ReadyClaims, RoundDecoder, encode_ready
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 
@@ -127,7 +127,7 @@ class Server:
         replies = [
             reply_to(self._plan, [payloads[device] for device in stream]) for stream in STREAMS
         ]
-        self.honest = [[reply] for reply in replies] + [[encode_ready()]]
+        self.honest = [[reply] for reply in replies] + [[encode_ready(ReadyClaims())]]
         self.honest += [in_chunks(self, reply) for reply in replies]
         self._renew()
 

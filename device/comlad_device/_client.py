@@ -265,7 +265,7 @@ class Client:
             resume = Resume(offer.plan_id, has_round=True)
         model_id = None if self._model is None else self._model.id
         claims = joined.claims._replace(model_id=model_id, resume=resume)
-        await stream.write([encode_ready(*claims)])
+        await stream.write([encode_ready(claims)])
         connector.admitted()
         logger.info("reconnected; continuing the unfinished round")
         if has_reply:
@@ -305,7 +305,7 @@ class Client:
             own = self.script.initial if self.script else None
             self._model = self._model or ModelCopy(welcome, group.method.local.objective, own)
             claims = claims._replace(model_id=self._model.id)
-        await stream.write([encode_ready(*claims)])
+        await stream.write([encode_ready(claims)])
         ids = write_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
         if open_columns(welcome.problem):

@@ -26,7 +26,7 @@ from parity import replay, run_simulated
 from comlad.audit import Auditor, CommittedStates
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
-from comlad.wire import encode_ready
+from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.keys import make_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify
@@ -162,7 +162,9 @@ def test_a_device_with_an_unknown_state_recovers(
 def test_refuses_a_device_without_audit_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_device._client.encode_ready", lambda *_: encode_ready())
+    monkeypatch.setattr(
+        "comlad_device._client.encode_ready", lambda *_: encode_ready(ReadyClaims())
+    )
 
     with loopback_server(HONEST, tmp_path) as server:
         with pytest.raises(ServerRefusedError, match=r"^FAILED_PRECONDITION: .*audit"):

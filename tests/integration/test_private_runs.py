@@ -29,7 +29,7 @@ from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, 
 from comlad.privacy import PRIVATE_ESTIMATORS, epsilon_of
 from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
-from comlad.wire import encode_ready
+from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.report import report
@@ -149,7 +149,9 @@ def test_devices_get_the_scales_of_the_servers_samples(tmp_path: Path) -> None:
 def test_the_server_refuses_a_device_without_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_device._client.encode_ready", lambda *_: encode_ready())
+    monkeypatch.setattr(
+        "comlad_device._client.encode_ready", lambda *_: encode_ready(ReadyClaims())
+    )
 
     with loopback_server(simulated(tmp_path), tmp_path) as server:
         with pytest.raises(ServerRefusedError, match=r"^FAILED_PRECONDITION: .*noise"):

@@ -11,7 +11,7 @@ from parity import compare_engines, run_simulated
 
 from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
 from comlad.runs import read_participation
-from comlad.wire import encode_ready
+from comlad.wire import ReadyClaims, encode_ready
 from comlad_device import _client
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.inprocess import run_inprocess
@@ -83,8 +83,10 @@ def test_both_engines_give_the_same_model(tmp_path: Path, changes: dict[str, Any
 def claim(monkeypatch: pytest.MonkeyPatch, device: int, *samples: int) -> None:
     """Let a device of this process claim other numbers of samples."""
 
-    def encode(own: tuple[int, ...], *_: object) -> bytes:
-        return encode_ready(samples if own == (SIZES[device],) else own)
+    def encode(own: ReadyClaims) -> bytes:
+        return encode_ready(
+            ReadyClaims(samples if own.samples == (SIZES[device],) else own.samples)
+        )
 
     monkeypatch.setattr(_client, "encode_ready", encode)
 

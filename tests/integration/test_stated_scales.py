@@ -14,7 +14,7 @@ from comlad.datasets import Scales
 from comlad.errors import MessageError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.prediction import load_model
-from comlad.wire import encode_ready, parse_ready
+from comlad.wire import ReadyClaims, encode_ready, parse_ready
 from comlad_lab.cli import main as comlad
 
 pytestmark = pytest.mark.integration
@@ -128,7 +128,7 @@ def test_the_server_warns_if_too_few_devices_state_scales(tmp_path: Path) -> Non
     ids=["not a number", "negative", "too large", "too many columns", "too many devices"],
 )
 def test_malformed_scales_are_rejected(stated: Any) -> None:
-    message = encode_ready(scales=[Scales(*np.array(each)) for each in stated])
+    message = encode_ready(ReadyClaims(scales=tuple(Scales(*np.array(each)) for each in stated)))
 
     with pytest.raises(MessageError, match=r"Ready\.scales"):
         parse_ready(message, 1, needs_samples=False, columns=1)

@@ -4,7 +4,6 @@ No data from a peer is trusted until this package has validated it.
 """
 
 from comlad.wire._arrays import (
-    ARRAYS_CHUNK_BYTES,
     DatasetDigest,
     EncodedDataset,
     decode_dataset,
@@ -34,7 +33,6 @@ from comlad.wire._control import (
     encode_finished,
     encode_join,
     encode_ready,
-    encode_rejection,
     parse_join,
     parse_ready,
     parse_request,
@@ -70,7 +68,6 @@ from comlad.wire._welcome import (
 )
 
 __all__ = [
-    "ARRAYS_CHUNK_BYTES",
     "DECLINED",
     "MAX_JOIN_BYTES",
     "MAX_MESSAGE_BYTES",
@@ -101,7 +98,6 @@ __all__ = [
     "encode_finished",
     "encode_join",
     "encode_ready",
-    "encode_rejection",
     "encode_report",
     "encode_scaled_problem",
     "encode_state_request",

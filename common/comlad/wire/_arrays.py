@@ -112,11 +112,8 @@ def _encode(arrays: Arrays) -> list[Buffer]:
         array = arrays[name]
         dtype = array.dtype.newbyteorder("<")
         if dtype not in _CODES:
-            hint = "use float64, float32, int64 or uint8"
-            message = (
-                f"the array {name!r} has the dtype {array.dtype}, which cannot be sent; {hint}"
-            )
-            raise ConfigError(message, code="wrong-type")
+            message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
+            raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
         head = pb.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
         if name in _PER_SUBSET and array.ndim == 1 and len(array) in _RUN_CODED:
             (changes,) = (array[1:] != array[:-1]).nonzero()

@@ -24,13 +24,11 @@ def encode_state_request(request: StateRequest) -> bytes:
 
 def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
     """Yield the response to a request; `state` is None if the device no longer has it."""
-    pieces = encode_dataset(state or {}).pieces
+    (device, digest), pieces = request, encode_dataset(state or {}).pieces
     left = total_size(pieces)
     for data in windows(pieces, STATE_CHUNK_BYTES) if left else [b""]:
         left -= len(data)
-        chunk = pb.StateChunk(
-            device_id=request.device, sha256=request.digest, data=data, last=not left
-        )
+        chunk = pb.StateChunk(device_id=device, sha256=digest, data=data, last=not left)
         yield pb.TrainRequest(state_chunk=chunk).SerializeToString()
 
 

@@ -18,13 +18,7 @@ from comlad.engine import RoundPlan
 from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import (
-    as_field,
-    chunk_bounds,
-    encode_chunk,
-    total_size,
-    varint_sizes,
-)
+from comlad.wire._pieces import as_field, chunk_bounds, encode_chunk, total_size, varint_sizes
 
 _Stream = tuple[int, ...]
 
@@ -52,12 +46,8 @@ class Broadcast:
     """The messages of a round for each stream.
 
     With [downlink] bits, a stream that has a recent model receives only the updates since then.
-
-    Args:
-        plan: The plan of the round.
-        downlink: The [downlink] table.
-        previous: The `as_base` of the previous broadcast. A stream that has received that plan gets
-            only the changed coordinates of the model, if that is smaller.
+    `previous` is the `as_base` of the previous broadcast. A stream that has received that plan gets
+    only the changed coordinates of the model, if that is smaller.
     """
 
     def __init__(
@@ -97,11 +87,9 @@ class Broadcast:
             ValueError: The offset is not below `size`.
         """
         for each in self._encode(self._shared_for(last_sent), stream, offset):
-            message = self._joined(each)
-            byte_count().add_message(
-                Direction.DOWN, [stream], len(message), each.payload, each.parts
-            )
-            yield message, bool(each.parts)
+            message, parts = self._joined(each), each.parts
+            byte_count().add_message(Direction.DOWN, [stream], len(message), each.payload, parts)
+            yield message, bool(parts)
 
     def size(self, stream: _Stream, last_sent: int | None) -> int:
         """The size in bytes of a stream's whole Round message, without the framing of chunks."""
@@ -143,17 +131,12 @@ class Broadcast:
             pieces = encode_chunk(pb.TrainResponse, self.plan_id, whole, start, end)
             payload = min(end, payload_end) - max(start, payload_end - shared.payload)
             # The head contains the stream's message size, and its length shifts all later bytes.
-            key = id(shared), size if start < head else 0, head, start, end
             is_shared = end <= size - own and end < size
-            yield _Encoded(
-                pieces, max(payload, 0), parts if end == size else (), key if is_shared else None
-            )
+            key = (id(shared), size if start < head else 0, head, start, end) if is_shared else None
+            yield _Encoded(pieces, max(payload, 0), parts if end == size else (), key)
 
     def count_simulated(
-        self,
-        streams: Sequence[_Stream],
-        models: Mapping[_Stream, int | None],
-        byte_count: ByteCount,
+        self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
     ) -> None:
         """Count the bytes that `messages` would send; `models` has each stream's model id."""
         groups = [(self._full, streams)]
@@ -166,7 +149,7 @@ class Broadcast:
             for alike in alike_streams(group, self._own_sizes):
                 for pieces, payload, parts, _ in self._encode(shared, alike[0]):
                     size = total_size(pieces)
-                    byte_count.add_message(Direction.DOWN, alike, size, payload, parts)
+                    counter.add_message(Direction.DOWN, alike, size, payload, parts)
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
@@ -253,7 +236,4 @@ def _own_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
 @cache
 def index_type(count: int) -> np.dtype[np.unsignedinteger]:
     """The smallest type for subset indices below `count`."""
-    for name in ("<u1", "<u2"):
-        if count <= 2 ** (8 * np.dtype(name).itemsize):
-            return np.dtype(name)
-    return np.dtype("<u4")
+    return np.min_scalar_type(count - 1).newbyteorder("<")

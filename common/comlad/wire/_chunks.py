@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Set
 from contextlib import suppress
+from itertools import filterfalse
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -47,30 +48,23 @@ def view_chunk(message: Buffer, field: int) -> ChunkView | None:
 
 
 class Assembly:
-    """An incomplete message; its memory grows as its chunks arrive.
+    """An incomplete message for a plan, of which `size` bytes have arrived.
 
     Args:
-        plan_id: The plan that the message belongs to.
         max_bytes: The address space to reserve. It follows from the experiment, never from a size
             that the peer claims.
         aligned: The offset of the 8-byte numbers in the message, which are aligned in memory.
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:
-        self.plan_id = plan_id
-        self._max_bytes = max_bytes
-        self._data, self._size = reserve(max_bytes + 8)[-aligned % 8 :], 0
-
-    @property
-    def size(self) -> int:
-        """The bytes that have arrived."""
-        return self._size
+        self.plan_id, self._max_bytes = plan_id, max_bytes
+        self._data, self.size = reserve(max_bytes + 8)[-aligned % 8 :], 0
 
     @property
     def claimed_size(self) -> int:
         """The size that follows the message's tag, for display only; 0 if it is malformed."""
         with suppress(ValueError):
-            return sum(read_varint(self._data[: self._size], 1))
+            return sum(read_varint(self._data[: self.size], 1))
         return 0
 
     def add(self, chunk: Chunk) -> memoryview | None:
@@ -79,7 +73,7 @@ class Assembly:
         Raises:
             MessageError: The chunk is out of order, too small or too large. The message is lost.
         """
-        data, is_last, offset = chunk.data, chunk.last, self._size
+        data, is_last, offset = chunk.data, chunk.last, self.size
         if chunk.plan_id != self.plan_id:
             message = f"expected a chunk of plan {self.plan_id}, but got plan {chunk.plan_id}"
             raise MessageError(message, key="plan_id", code="unexpected")
@@ -91,34 +85,10 @@ class Assembly:
             raise MessageError(message, key="data", code="wrong-size")
         if offset + len(data) > self._max_bytes:
             raise too_large(offset + len(data), self._max_bytes)
-        self._size += len(data)
-        self._data[offset : self._size] = data
+        self.size += len(data)
+        self._data[offset : self.size] = data
         release(self._data)
-        return self._data[: self._size].toreadonly() if is_last else None
-
-
-class Download:
-    """Reassembles the rounds that a device process receives; see `Assembly` for the arguments.
-
-    Attributes:
-        assembly: The incomplete round, if there is one.
-    """
-
-    def __init__(self, max_bytes: int, aligned: int = 0) -> None:
-        self._max_bytes, self._aligned = max_bytes, aligned
-        self.assembly: Assembly | None = None
-
-    def add(self, chunk: Chunk) -> memoryview | None:
-        """Add the next chunk, as `Assembly.add` does.
-
-        The first chunk of a new message replaces an incomplete one, which the server has abandoned.
-        """
-        if self.assembly is None or not chunk.offset:
-            self.assembly = Assembly(chunk.plan_id, self._max_bytes, self._aligned)
-        message = self.assembly.add(chunk)
-        if message is not None:
-            self.assembly = None
-        return message
+        return self._data[: self.size].toreadonly() if is_last else None
 
 
 class StrayError(MessageError):
@@ -144,10 +114,8 @@ class Uploads:
 
     def take_over(self, previous: "Uploads", late: Set[int]) -> None:
         """Continue the previous round's incomplete replies of the devices that are `late`."""
-        assemblies = previous._assemblies.items()
-        self._assemblies = {
-            stream: each for stream, each in assemblies if not late.isdisjoint(stream)
-        }
+        streams = filterfalse(late.isdisjoint, previous._assemblies)
+        self._assemblies = {stream: previous._assemblies[stream] for stream in streams}
 
     def add(self, stream: _Stream, chunk: Chunk, plan_id: int, max_bytes: int) -> memoryview | None:
         """Add a stream's next chunk of its reply to a plan; return the message once it is complete.

@@ -45,17 +45,9 @@ class Resume(NamedTuple):
 
 
 class ReadyClaims(NamedTuple):
-    """The unverified contents of a Ready message.
+    """The unverified contents of a Ready message; see training.proto.
 
-    Args:
-        samples: The number of training samples of each slot; empty if not reported.
-        held_out: The number of held-out local samples of each slot; empty if not reported.
-        scales: The standardization statistics of each slot; None for a device that shares none.
-        arithmetic: The floating-point fingerprint of the process.
-        audited: True if the devices compute their replies reproducibly, as audits require.
-        model_id: The id of the model that the process has, or 0; None if it cannot apply updates.
-        adds_noise: True if the devices clip gradients and add noise, as [privacy] requires.
-        resume: The part of its unfinished round that the process has.
+    An entry of `scales` is None for a device that shares no statistics.
     """
 
     samples: tuple[int, ...] = ()
@@ -83,9 +75,7 @@ def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
 def parse_join(
     request: pb.TrainRequest, device_count: int, identity: PeerIdentity | None = None
 ) -> tuple[int, ...]:
-    """Check the first message of a stream and return the ids of its devices.
-
-    `identity` comes from the certificate of the device process, if it has one.
+    """Return the device ids in a stream's first message; `identity` is from its certificate.
 
     Raises:
         MessageError: The message is not a Join of this protocol version, or a device does not
@@ -117,24 +107,15 @@ def parse_join(
 def check_protocol(*, device: int, server: int) -> None:
     """Raise MessageError unless both ends have the same protocol version."""
     if device != server:
-        hint = f"update the {'device' if device < server else 'server'}"
         message = f"the device uses protocol {device}, but the server uses {server}"
-        raise MessageError(
-            f"{message}; {hint}", Status.FAILED_PRECONDITION, key="protocol", code="mismatch"
-        )
+        message += f"; update the {'device' if device < server else 'server'}"
+        raise MessageError(message, Status.FAILED_PRECONDITION, key="protocol", code="mismatch")
 
 
 def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int = 0) -> ReadyClaims:
-    """Check the second message of a stream and return its claims.
+    """Check the second message of a stream with this many devices, or raise MessageError.
 
-    Args:
-        data: The serialized TrainRequest.
-        devices: The number of devices on the stream.
-        needs_samples: True if the devices must report their numbers of training samples.
-        columns: The number of columns for which devices may share standardization statistics.
-
-    Raises:
-        MessageError: The message is not Ready, or a number is missing or out of range.
+    `columns` is the number of columns for which devices may share standardization statistics.
     """
     request = parse_request(data, MAX_JOIN_BYTES)
     if request.WhichOneof("event") != "ready":
@@ -188,23 +169,18 @@ def encode_join(
     return pb.TrainRequest(join=join).SerializeToString()
 
 
-def encode_ready(  # noqa: PLR0917  # the fields of `ReadyClaims`
-    samples: Iterable[int] = (),
-    held_out: Iterable[int] = (),
-    scales: Iterable[Scales | None] = (),
-    arithmetic: Arithmetic | None = None,
-    audited: bool = False,
-    model_id: int | None = None,
-    adds_noise: bool = False,
-    resume: Resume | None = None,
-) -> bytes:
-    ready = pb.Ready(samples=samples, held_out=held_out, model_id=model_id, audited=audited)
-    ready.adds_noise = adds_noise
-    if resume is not None:
-        ready.resume.CopyFrom(resume.to_message())
-    if arithmetic is not None:
-        ready.arithmetic_sha256, ready.build = arithmetic.fingerprint, arithmetic.build
-    ready.scales.extend(np.array(each or (), "<f8").tobytes() for each in scales)
+def encode_ready(claims: ReadyClaims) -> bytes:
+    ready = pb.Ready(
+        samples=claims.samples,
+        held_out=claims.held_out,
+        scales=[np.array(each or (), "<f8").tobytes() for each in claims.scales],
+        arithmetic_sha256=claims.arithmetic.fingerprint,
+        build=claims.arithmetic.build,
+        audited=claims.audited,
+        model_id=claims.model_id,
+        adds_noise=claims.adds_noise,
+        resume=claims.resume.to_message() if claims.resume else None,
+    )
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
         raise ConfigError(
             f"the standardization statistics take {ready.ByteSize():,} bytes, but the limit is "

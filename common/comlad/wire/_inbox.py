@@ -34,9 +34,7 @@ class Inbox:
     """Receives the messages of one round, and counts their bytes and those of the Rejections."""
 
     def __init__(self, replies: Replies, byte_count: ByteCount) -> None:
-        self.replies = replies
-        self._plan = replies.plan
-        self._byte_count = byte_count
+        self.replies, self._byte_count = replies, byte_count
         self._rejections: Counter[_Stream] = Counter()
         self.uploads = Uploads()
 
@@ -79,10 +77,7 @@ class Inbox:
             is_first = not self.replies.cohort.any_replied(stream)
             may_view = is_first and len(data) >= _LONG_BYTES * len(stream)
             if may_view and (viewed := view_reply(data, len(stream))) is not None:
-                pairs = zip(viewed[0].parts, viewed[1], strict=True)
-                return viewed[0], [
-                    (p.slot, values, p.indices, p.steps, p.buffers) for p, values in pairs
-                ]
+                return _with_parts(*viewed)
         request = parse_request(data, bound)
         if request.HasField("chunk") and not is_joined:
             return self._join(stream, request.chunk, bound)
@@ -93,16 +88,13 @@ class Inbox:
             self._rejections[stream] += _max_rejections(stream)
             reason = f"the Reply has {count} parts, but must have at most {len(stream)}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
-        reply = request.reply
-        return reply, [(p.slot, p.values, p.indices, p.steps, p.buffers) for p in reply.parts]
+        return _with_parts(request.reply, [part.values for part in request.reply.parts])
 
     def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         plan_id = self.replies.plan_of(*stream).plan_id
         is_first = chunk.plan_id == plan_id and not chunk.offset
-        if is_first and self.replies.cohort.all_replied(
-            stream
-        ):  # reject it before allocating memory
-            self.uploads.fail(stream)
+        if is_first and self.replies.cohort.all_replied(stream):
+            self.uploads.fail(stream)  # before it allocates memory
             raise self.replies.not_expected(stream[0])
         whole = self.uploads.add(stream, chunk, plan_id, bound)
         return None if whole is None else self._parse(stream, whole, is_joined=True)
@@ -119,9 +111,8 @@ class Inbox:
     def _reject(self, stream: _Stream, slot: int | None, error: Exception) -> bytes:
         """Reject the reply of one device, or of the whole stream if `slot` is None."""
         if not isinstance(error, MessageError):  # a bug must not lose the other devices' replies
-            logger.error(
-                "failed to process the reply of device %d", stream[slot or 0], exc_info=error
-            )
+            device = stream[slot or 0]
+            logger.error("failed to process the reply of device %d", device, exc_info=error)
             reason = f"internal server error: {describe_exception(error)}"
             error = MessageError(reason, Status.INTERNAL, code="failed")
         if isinstance(error, StrayError):
@@ -131,17 +122,15 @@ class Inbox:
             for device in stream if slot is None else (stream[slot],):
                 self.replies.reject(device, error)
         self._rejections[stream] += 1
-        rejection = encode_rejection(self._plan.round, slot, error.status, str(error))
+        rejection = encode_rejection(self.replies.plan.round, slot, error.status, str(error))
         self._byte_count.add_message(Direction.DOWN, [stream], len(rejection))
         return rejection
 
     def is_flooding(self, stream: _Stream) -> bool:
         """Return True if a stream has sent so much invalid data that it should be disconnected."""
-        limit = _max_rejections(stream)
+        limit, bound = _max_rejections(stream), plan_bound(self.replies, stream)
         dropped = self.uploads.dropped_bytes[stream]
-        return self._rejections[stream] > limit or dropped > limit * plan_bound(
-            self.replies, stream
-        )
+        return self._rejections[stream] > limit or dropped > limit * bound
 
     def received(self, stream: _Stream) -> int:
         """The bytes of a stream's incomplete reply, from which it continues after a reconnect."""
@@ -195,6 +184,11 @@ class Inbox:
         plan = self.replies.plan_of(*stream)
         pieces = encode_reply(plan, enumerate([payloads[device] for device in stream]))
         return split_message(pb.TrainRequest, plan.plan_id, pieces)
+
+
+def _with_parts(reply: pb.Reply, values: Sequence[Buffer]) -> _Parsed:
+    pairs = zip(reply.parts, values, strict=True)
+    return reply, [(part.slot, own, part.indices, part.steps, part.buffers) for part, own in pairs]
 
 
 def _max_rejections(stream: _Stream) -> int:

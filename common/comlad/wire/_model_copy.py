@@ -57,16 +57,10 @@ class ModelCopy:
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates) -> NDArray[Any]:
-        """Apply updates, and return the result as a new array.
-
-        Raises:
-            MessageError: The updates are malformed, or apply to a different model.
-            ModelMismatchError: The result has the wrong checksum. The copy is dropped.
-        """
-        if self._sent is None or message.base_id != self.id:
-            reason = (
-                f"the updates apply to model {message.base_id:x}, but the device has {self.id:x}"
-            )
+        """Apply updates to a new array; raises MessageError, such as `ModelMismatchError`."""
+        base = message.base_id
+        if self._sent is None or base != self.id:
+            reason = f"the updates apply to model {base:x}, but the device has {self.id:x}"
             raise MessageError(reason, key="base_id", code="mismatch")
         if len(message.updates) > MAX_UPDATES:
             reason = f"expected at most {MAX_UPDATES} model updates, but got {len(message.updates)}"

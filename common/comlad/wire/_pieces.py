@@ -45,9 +45,6 @@ def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tup
     """The start and end of each chunk of a message of `size` bytes, from `offset` on.
 
     Chunks end at multiples of `chunk_size` for any offset, so that streams can share them.
-
-    Raises:
-        ValueError: The offset is not within the message.
     """
     if not 0 <= offset < size:
         raise ValueError(f"offset {offset} is not within a message of {size} bytes")

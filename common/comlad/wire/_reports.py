@@ -33,11 +33,7 @@ def check_metrics(metrics: Mapping[str, float]) -> None:
 
 
 def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
-    """The serialized Report with the metrics of x_t for each slot, except non-finite ones.
-
-    Raises:
-        ValueError: As `check_metrics`.
-    """
+    """The Report with the finite metrics of x_t for each slot; may raise as `check_metrics`."""
     report = pb.Report(round=round)
     for slot, of_device in enumerate(metrics):
         check_metrics(of_device)
@@ -53,11 +49,7 @@ def is_report(data: bytes) -> bool:
 
 
 def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:
-    """Validate a Report, and return its round and the report of each device by id.
-
-    Raises:
-        MessageError: The Report is malformed, or a number is not finite.
-    """
+    """Return a Report's round and the report of each device by id, or raise MessageError."""
     request = parse_request(data, _DEVICE_BYTES * len(stream) + 16)
     if request.WhichOneof("event") != "report":
         raise MessageError("a Report must be the only event in its message", key="event")
@@ -99,10 +91,8 @@ def decode_final_model(
     arrays: Arrays, objective: Objective
 ) -> tuple[Vector, Vector, dict[str, Any] | None]:
     """The final model, its buffers and its model.json; raises MessageError if malformed."""
-    for name, size in {
-        "model": objective.dimension,
-        "buffers": len(objective.initial_buffers()),
-    }.items():
+    sizes = {"model": objective.dimension, "buffers": len(objective.initial_buffers())}
+    for name, size in sizes.items():
         if name not in arrays or arrays[name].dtype.kind != "f" or arrays[name].shape != (size,):
             message = f"the final model's array {name!r} must have {size} floats"
             raise MessageError(message, key="arrays", code="wrong-size")

@@ -1,6 +1,5 @@
 """Validate and decode the messages that a device process receives after Welcome."""
 
-from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -15,14 +14,14 @@ from comlad.problems import NO_BUFFERS
 from comlad.process.memory import patched
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
-from comlad.wire._chunks import Chunk, Download, view_chunk
+from comlad.wire._chunks import Assembly, Chunk, view_chunk
 from comlad.wire._control import Resume, parse_response
 from comlad.wire._model_copy import ModelCopy
 from comlad.wire._pieces import field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
-# A decoded message from the server.
-Event = Assignment | pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished
+_Notice = pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished
+Event = Assignment | _Notice
 _Model = NDArray[Any]
 
 # The types in which models are sent.
@@ -37,7 +36,6 @@ class RoundDecoder:
     """Decodes the messages after Welcome, on one stream and on those that resume it.
 
     Args:
-        welcome: The Welcome of the stream.
         dtype: The dtype of the problem's gradients, to which models are converted.
         copy: The device's copy of the model, in a run with [downlink] bits.
         buffers: The `initial_buffers` of the method.
@@ -66,8 +64,7 @@ class RoundDecoder:
             (field_head(MODEL_FIELDS[name], sent.itemsize * self._dimension), sent)
             for name, sent in _TYPES.items()
         ]
-        # Two field headers precede the model, the Round's and its own, usually of equal size.
-        self._download = Download(self.max_bytes, 2 * len(self._model_heads[0][0]))
+        self._assembly: Assembly | None = None  # the incomplete Round
         self._previous: Assignment | None = None  # the last round on the stream
 
     @property
@@ -81,13 +78,13 @@ class RoundDecoder:
     @property
     def incomplete(self) -> Resume | None:
         """The plan and the bytes so far of a Round whose last chunk has not arrived."""
-        assembly = self._download.assembly
+        assembly = self._assembly
         return None if assembly is None else Resume(assembly.plan_id, assembly.size)
 
     @property
     def progress(self) -> tuple[int, int]:
         """The bytes so far of an incomplete Round, and the total that it claims to have."""
-        assembly = self._download.assembly
+        assembly = self._assembly
         return (0, 0) if assembly is None else (assembly.size, assembly.claimed_size)
 
     def decode(self, data: bytes) -> Event | None:
@@ -100,29 +97,31 @@ class RoundDecoder:
         chunk = view_chunk(data, _CHUNK_FIELD)
         message, model = self._parse(data) if chunk is None else (chunk, None)
         if isinstance(message, Chunk):
-            if not message.offset and self._model_start(message.data) is not None:
-                self._previous = None  # lets the new model reuse the previous model's memory
-            if (whole := self._download.add(message)) is None:
+            if (whole := self._add(message)) is None:
                 return None
             message, model = self._parse(whole)
-        match message:
-            case pb.Round():
-                self._previous = self._decode_round(message, model)
-                if self._copy is not None:
-                    self._copy.keep(self._previous.model, message)
-                return self._previous
-            case (
-                pb.Rejection()
-                | pb.Checkpoints()
-                | pb.StateRequest()
-                | pb.FinalModel()
-                | pb.Finished()
-            ):
-                return message
-        found = "empty" if message is None else type(message).__name__
-        raise MessageError(
-            f"unexpected {found} message during a run", key="event", code="unexpected"
-        )
+        if isinstance(message, _Notice):
+            return message
+        if not isinstance(message, pb.Round):
+            found = "empty" if message is None else type(message).__name__
+            reason = f"unexpected {found} message during a run"
+            raise MessageError(reason, key="event", code="unexpected")
+        self._previous = self._decode_round(message, model)
+        if self._copy is not None:
+            self._copy.keep(self._previous.model, message)
+        return self._previous
+
+    def _add(self, chunk: Chunk) -> memoryview | None:
+        """Add a chunk. A first one replaces an incomplete Round, which the server has abandoned."""
+        if not chunk.offset and self._model_start(chunk.data) is not None:
+            self._previous = None  # lets the new model reuse the previous model's memory
+        if self._assembly is None or not chunk.offset:
+            # Two field headers precede the model, the Round's and its own, usually of equal size.
+            aligned = 2 * len(self._model_heads[0][0])
+            self._assembly = Assembly(chunk.plan_id, self.max_bytes, aligned)
+        if (whole := self._assembly.add(chunk)) is not None:
+            self._assembly = None
+        return whole
 
     def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None]:
         """The event in a TrainResponse, and the model if that is its first field.
@@ -155,13 +154,13 @@ class RoundDecoder:
     def _decode_round(self, message: pb.Round, model: _Model | None) -> Assignment:
         tasks, slots, devices = message.tasks[:], message.slots[:], self._devices
         if slots:
-            self._check_slots(slots)
+            is_ascending = all(slot < following for slot, following in pairwise(slots))
+            if not is_ascending or len(slots) >= devices or slots[-1] >= devices:
+                raise _invalid("slots", f"must be an ascending, proper subset of {devices} slots")
             devices = len(slots)
         require_size("Round.tasks", len(tasks), devices, unit="entries")
-        if max(tasks) >= self._device_count:
-            raise _invalid(
-                "tasks", f"must be below {self._device_count}, but contains {max(tasks)}"
-            )
+        if (last := max(tasks)) >= self._device_count:
+            raise _invalid("tasks", f"must be below {self._device_count}, but contains {last}")
         permutation = subsets = None
         order, own = message.permutation, message.subsets
         if own and order:
@@ -192,11 +191,6 @@ class RoundDecoder:
             max_staleness=message.max_staleness,
             buffers=read_buffers(message.buffers, self._buffers),
         )
-
-    def _check_slots(self, slots: Sequence[int]) -> None:
-        is_ascending = all(slot < following for slot, following in pairwise(slots))
-        if not is_ascending or len(slots) >= self._devices or slots[-1] >= self._devices:
-            raise _invalid("slots", f"must be an ascending, proper subset of {self._devices} slots")
 
     def _decode_model(self, message: pb.Round) -> _Model:
         field = message.WhichOneof("model") or "model_float64"

@@ -7,7 +7,7 @@ from itertools import count
 from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer, Payload
-from comlad.engine import Assignment, Replies, RoundPlan
+from comlad.engine import Assignment, Replies
 from comlad.method import Method
 from comlad.runs import MessagePart
 from comlad.v1 import training_pb2 as pb
@@ -46,14 +46,12 @@ def reply_messages(
     return map(b"".join, split_message(pb.TrainRequest, assignment.plan_id, pieces, offset))
 
 
-def reply_size(plan: RoundPlan, payloads: Iterable[Payload | None]) -> int:
+def reply_size(plan: Assignment, payloads: Iterable[Payload | None]) -> int:
     """The size in bytes of a Reply with a payload for each slot, without the framing of chunks."""
     return total_size(encode_reply(plan, enumerate(payloads)))
 
 
-def encode_reply(
-    plan: Assignment | RoundPlan, payloads: Iterable[tuple[int, Payload | None]]
-) -> list[Buffer]:
+def encode_reply(plan: Assignment, payloads: Iterable[tuple[int, Payload | None]]) -> list[Buffer]:
     """The TrainRequest with the payloads of these slots, in pieces.
 
     The bytes equal protobuf's output, but the vectors are not copied.

@@ -56,28 +56,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The settings of the experiment that a device process receives.
+    """The settings of the experiment that a device process receives; see training.proto.
 
-    Args:
-        device_count: The number of devices, N.
-        dimension: The number of model parameters, Q.
-        rounds: The total number of rounds, T.
-        problem: The problem, without its data.
-        coding: The gradient code.
-        estimator: The estimator, with all parameters set.
-        compressor: The compressor, or a chain of two.
-        dataset_bytes: The size of the serialized dataset.
-        dataset_sha256: The digest of the serialized dataset.
-        devices: The ids of the process's devices, by slot.
-        keys: The random key of each device.
-        batch: The batch size per subset; None for full gradients.
-        local: The [local] table: the local steps of a round.
-        evaluation_every: The server's evaluation interval in rounds.
-        audited: True if the server recomputes sampled updates.
-        downlink_bits: [downlink] bits; None if the downlink is not compressed.
-        initial_key: The random key from which the problem computes x_0; empty if there is none.
-        privacy: The [privacy] table with its mode, if there is one.
-        token: Identifies the stream in other calls; ignored in comparisons.
+    A number or a message that is unset there is None here. `keys` and `devices` are in slot order.
     """
 
     device_count: int
@@ -107,18 +88,11 @@ class Welcome:
         secrets: Secrets | None = None,
         options: AttackOptions | None = None,
     ) -> DeviceGroup:
-        """Create the devices of this process from the dataset.
-
-        Args:
-            arrays: The dataset.
-            attack: The attack of Byzantine devices.
-            secrets: The secrets of the run, for an omniscient attacker.
-            options: Where and when the attack applies.
+        """Create the devices of this process from the dataset; see `device_group`.
 
         Raises:
             ConfigError: The attack does not work with N devices, the secrets belong to a
-                different experiment, an omniscient attacker cannot read the data of all devices, or
-                the devices' local data does not fit the problem.
+                different experiment, or the devices' local data does not fit the problem.
             MessageError: The dataset does not fit the problem.
         """
         if isinstance(attack, ChecksDevices):
@@ -237,8 +211,11 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
         evaluation_every=experiment.evaluation.every or 1,
         protocol=PROTOCOL,
         audited=experiment.audit is not None,
-        privacy=_encode_privacy(experiment.privacy) if experiment.privacy else None,
     )
+    if (privacy := experiment.privacy) is not None:
+        sent = pb.Privacy(epsilon=privacy.epsilon, delta=privacy.delta, clip=privacy.clip)
+        sent.simulated = not privacy.is_protected
+        welcome.privacy.CopyFrom(sent)
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
         if prepared.shares_initial_model:
@@ -249,18 +226,20 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
 def decode_welcome(
     message: pb.Welcome, joined: tuple[int, ...] = (), code: Sequence[Path] = ()
 ) -> Welcome:
-    """Validate and decode a Welcome.
-
-    Args:
-        message: The received message.
-        joined: The devices in the process's Join; empty if the certificate determines them.
-        code: The directories from which custom components may be loaded.
+    """Validate and decode a Welcome for the `joined` devices; none if a certificate selects them.
 
     Raises:
-        ConfigError: A Python file of the experiment is not in these directories.
+        ConfigError: A Python file of the experiment is not in the directories `code`.
         MessageError: The message is malformed or incompatible, or a component is unknown.
     """
-    _check_version(message)
+    check_protocol(device=PROTOCOL, server=message.protocol)
+    # Unreleased builds share a protocol version. Protobuf would skip an unknown field, and the
+    # device would then compute something different from what the server expects.
+    known = deepcopy(message)
+    known.DiscardUnknownFields()
+    if known.ByteSize() != message.ByteSize():
+        reason = "Welcome has unknown fields; update the device to the server's version of comlad"
+        raise MessageError(reason, code="mismatch")
     devices, keys = tuple(message.device_ids), tuple(message.device_keys)
     if joined and devices != joined:
         reason = "Welcome lists different devices than Join"
@@ -270,6 +249,12 @@ def decode_welcome(
     require_size("Welcome.device_keys", len(keys), len(devices), unit="entries")
     for key in keys:
         require_size("Welcome.device_keys", len(key), 16, unit="bytes per device")
+    require_size("Welcome.initial_key", len(message.initial_key), 0, 16)
+    with _from_server("downlink"):
+        downlink = Downlink(bits=message.downlink_bits or None)
+    stages = [_decode_component(COMPRESSORS, component, code) for component in message.compressors]
+    with _from_server("compressors"):
+        compressor = chain_compressors(stages)
     return Welcome(
         device_count=message.device_count,
         dimension=message.dimension,
@@ -277,7 +262,7 @@ def decode_welcome(
         problem=_decode_component(PROBLEMS, message.problem, code),
         coding=_decode_component(CODINGS, message.coding, code),
         estimator=_decode_component(ESTIMATORS, message.estimator, code),
-        compressor=_compressor(message, code),
+        compressor=compressor,
         dataset_bytes=message.dataset_bytes,
         dataset_sha256=message.dataset_sha256,
         devices=devices,
@@ -285,23 +270,12 @@ def decode_welcome(
         batch=message.batch or None,
         local=_local(message),
         evaluation_every=max(message.evaluation_every, 1),
-        downlink_bits=_downlink_bits(message),
+        downlink_bits=downlink.bits,
         initial_key=message.initial_key,
         token=message.token,
         audited=message.audited,
         privacy=_privacy(message) if message.HasField("privacy") else None,
     )
-
-
-def _check_version(message: pb.Welcome) -> None:
-    check_protocol(device=PROTOCOL, server=message.protocol)
-    # Unreleased builds share a protocol version. Protobuf would skip an unknown field, and the
-    # device would then compute something different from what the server expects.
-    known = deepcopy(message)
-    known.DiscardUnknownFields()
-    if known.ByteSize() != message.ByteSize():
-        reason = "Welcome has unknown fields; update the device to the server's version of comlad"
-        raise MessageError(reason, code="mismatch")
 
 
 def encode_scaled_problem(problem: Problem) -> bytes:
@@ -310,11 +284,7 @@ def encode_scaled_problem(problem: Problem) -> bytes:
 
 
 def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> Welcome:
-    """Add the standardization statistics from the message that follows Welcome.
-
-    Raises:
-        MessageError: The message has a different type, or changes the problem in any other way.
-    """
+    """Add the statistics that follow Welcome; raises MessageError if anything else changes."""
     response = parse_response(data)
     if response.WhichOneof("event") != "scaled_problem":
         raise MessageError("expected scaled_problem after Welcome", key="event", code="unexpected")
@@ -349,18 +319,6 @@ def _local(message: pb.Welcome) -> Local:
         return replace(read_fields(Local, table), budget_s=budget)
 
 
-def _downlink_bits(message: pb.Welcome) -> int | None:
-    require_size("Welcome.initial_key", len(message.initial_key), 0, 16)
-    with _from_server("downlink"):
-        return Downlink(bits=message.downlink_bits or None).bits
-
-
-def _encode_privacy(table: Privacy) -> pb.Privacy:
-    return pb.Privacy(
-        epsilon=table.epsilon, delta=table.delta, clip=table.clip, simulated=not table.is_protected
-    )
-
-
 def _privacy(message: pb.Welcome) -> Privacy:
     if not message.rounds:  # σ would be 0
         raise MessageError("Welcome.rounds must be at least 1 with privacy", key="Welcome.rounds")
@@ -368,12 +326,6 @@ def _privacy(message: pb.Welcome) -> Privacy:
     with _from_server("privacy"):
         table = Privacy(sent.epsilon, sent.delta, sent.clip)
     return table.resolved("simulated" if sent.simulated else "protected")
-
-
-def _compressor(message: pb.Welcome, code: Sequence[Path]) -> Compressor:
-    stages = [_decode_component(COMPRESSORS, component, code) for component in message.compressors]
-    with _from_server("compressors"):
-        return chain_compressors(stages)
 
 
 def _with_kept_count(stage: Compressor, width: int) -> Compressor:

@@ -14,7 +14,6 @@ from comlad.estimators import StateVectors
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
 from comlad.wire import (
-    ARRAYS_CHUNK_BYTES,
     EncodedDataset,
     decode_dataset,
     decode_estimator_state,
@@ -22,7 +21,7 @@ from comlad.wire import (
     encode_estimator_state,
     estimator_state_bound,
 )
-from comlad.wire._arrays import _TYPES
+from comlad.wire._arrays import _TYPES, ARRAYS_CHUNK_BYTES
 
 arrays = hnp.arrays(
     st.sampled_from([np.float64, np.float32, np.int64, np.uint8]),

@@ -12,10 +12,10 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
     MAX_MESSAGE_BYTES,
+    ReadyClaims,
     encode_finished,
     encode_join,
     encode_ready,
-    encode_rejection,
     parse_join,
     parse_ready,
     parse_request,
@@ -23,6 +23,7 @@ from comlad.wire import (
     reply_bound,
     transport_bound,
 )
+from comlad.wire._control import encode_rejection
 from comlad.wire._uplink import plan_bound
 
 
@@ -89,7 +90,7 @@ class TestJoin:
         with raises("unknown-name", "device_ids", MessageError):
             parse_join(request, 5, parse_identity("urn:comlad:devices:0-999999999"))
 
-    @pytest.mark.parametrize("data", [b"", encode_ready()])
+    @pytest.mark.parametrize("data", [b"", encode_ready(ReadyClaims())])
     def test_must_be_the_first_message(self, data: bytes) -> None:
         with raises("unexpected", "event", MessageError) as caught:
             parse_join(parse_request(data, 100), 5)
@@ -110,7 +111,10 @@ class TestJoin:
 class TestReady:
     @pytest.mark.parametrize("samples", [(), (1, 2**53)])
     def test_may_have_a_number_of_samples_for_each_device(self, samples: tuple[int, ...]) -> None:
-        assert parse_ready(encode_ready(samples), 2, needs_samples=False).samples == samples
+        assert (
+            parse_ready(encode_ready(ReadyClaims(samples)), 2, needs_samples=False).samples
+            == samples
+        )
 
     @pytest.mark.parametrize(
         ("counts", "needed", "code", "key"),
@@ -132,7 +136,7 @@ class TestReady:
         self, counts: dict[str, Any], needed: bool, code: str, key: str
     ) -> None:
         with pytest.raises(MessageError) as caught:
-            parse_ready(encode_ready(**counts), 2, needs_samples=needed)
+            parse_ready(encode_ready(ReadyClaims(**counts)), 2, needs_samples=needed)
 
         assert (caught.value.code, caught.value.key) == (code, key)
 

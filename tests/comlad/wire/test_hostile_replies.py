@@ -12,7 +12,7 @@ from comlad.compression import Payload
 from comlad.engine import RoundPlan
 from comlad.errors import Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join, encode_ready
+from comlad.wire import ReadyClaims, encode_join, encode_ready
 
 INVALID, PRECONDITION = Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION
 NOT_FOUND, EXISTS = Status.NOT_FOUND, Status.ALREADY_EXISTS
@@ -47,7 +47,7 @@ REJECTED: dict[str, tuple[Callable[[RoundPlan], bytes], str, Status]] = {
     "cut off": (lambda plan: sent(GOOD)(plan)[:-1], "TrainRequest", INVALID),
     "oversize": (lambda _: bytes(1000), "1000 bytes", TOO_LARGE),
     "a second join": (lambda _: encode_join([1]), "Reply", INVALID),
-    "a second ready": (lambda _: encode_ready(), "Reply", INVALID),
+    "a second ready": (lambda _: encode_ready(ReadyClaims()), "Reply", INVALID),
     "an index out of range": (spoil("indices", b"\x47"), "index 6", INVALID),
     "fewer indices": (spoil("indices", b"\7"), "indices", INVALID),
     "no indices": (spoil("indices", b""), "indices", INVALID),

@@ -15,7 +15,7 @@ from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, RoundDecoder, parse_response
-from comlad.wire._chunks import Download
+from comlad.wire._chunks import Assembly
 
 DOWN = Direction.DOWN
 N, Q = 300, MAX_MESSAGE_BYTES // 8 + 1
@@ -40,8 +40,8 @@ def chunk_of(message: bytes) -> pb.Chunk:
 
 
 def downloaded(messages: list[bytes], bound: int = BOUND) -> memoryview | None:
-    download = Download(bound)
     *first, last = [chunk_of(message) for message in messages]
+    download = Assembly(last.plan_id, bound)
     assert [download.add(chunk) for chunk in first] == [None] * len(first)
     return download.add(last)
 
@@ -186,13 +186,14 @@ class TestCountedBytes:
 
 class TestDownload:
     def test_drops_a_round_that_was_broken_off(self) -> None:
-        download = Download(BOUND)
+        decoder = RoundDecoder(sample_welcome(N, Q, 2))
         for message in sent(plan_of(1))[:2]:
-            download.add(chunk_of(message))
+            decoder.decode(message)
 
-        *_, received = [download.add(chunk_of(message)) for message in sent(plan_of(2))]
+        *_, received = map(decoder.decode, sent(plan_of(2)))
 
-        assert parse_response(received or b"").round.plan_id == 2
+        assert isinstance(received, Assignment)
+        assert received.plan_id == 2
 
     def test_rejects_a_round_that_is_too_large(self) -> None:
         with raises("wrong-size", "", MessageError):

@@ -18,6 +18,7 @@ from comlad.errors import MessageError
 from comlad.runs import Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
+    ReadyClaims,
     decode_dataset,
     decode_estimator_state,
     decode_welcome,
@@ -104,7 +105,10 @@ def estimator_state(data: bytes) -> None:
 DATASET = encode_dataset(PREPARED.data.train)
 DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
     "join": (encode_join([4, 1]), join),
-    "ready": (encode_ready([7, 300]), lambda data: parse_ready(data, 2, needs_samples=True)),
+    "ready": (
+        encode_ready(ReadyClaims((7, 300))),
+        lambda data: parse_ready(data, 2, needs_samples=True),
+    ),
     "report": (
         encode_report(5, [{"loss": 0.1, "accuracy": 1.0}, {"loss": 2.0}]),
         lambda data: parse_report(data, (4, 1)),
