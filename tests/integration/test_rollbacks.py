@@ -83,7 +83,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     tables = marked(4, 11, devices=DEVICES)
 
     with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
-        patch.setattr(Rollback, "_recompute", lambda *_: repeat((0, False)))  # never ends
+        patch.setattr(Rollback, "recompute", lambda *_: repeat((0, 0, False)))  # never ends
         with server.devices([0, 2, 3, 4]):
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")
