@@ -4,8 +4,11 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.datasets._array_files import (
@@ -15,7 +18,7 @@ from comlad.datasets._array_files import (
     read_libsvm,
     read_npz,
 )
-from comlad.datasets._samples import Samples, check_data, data_error
+from comlad.datasets._samples import Array, Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
 
 # The datasets that ship with scikit-learn.
@@ -102,20 +105,24 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
 
 
 def _read_packaged(name: str) -> Samples:
-    try:
-        datasets = import_module("sklearn.datasets")
-    except ImportError as error:
+    if (package := find_spec("sklearn")) is None:
         problem = "this dataset requires scikit-learn; run pip install scikit-learn"
-        raise data_error(name, problem, "not-installed") from error
-    loaded = _load(getattr(datasets, f"load_{name.replace('-', '_')}"))
+        raise data_error(name, problem, "not-installed")
+    features, labels, columns = _load(name, Path(package.origin or "").parent)
     if name == "digits":
-        return Samples.checked(name, loaded.data.reshape(-1, 8, 8) / 16, loaded.target)
-    columns = tuple(map(str, loaded.feature_names))
-    return Samples.checked(name, loaded.data, loaded.target, columns=columns)
+        return Samples.checked(name, features.reshape(-1, 8, 8) / 16, labels)
+    return Samples.checked(name, features, labels, columns=columns)
 
 
 @cache  # a study of many small runs would otherwise spend a third of its time parsing text
-def _load(loader: Any) -> Any:
-    loaded = loader()
-    loaded.data.flags.writeable = loaded.target.flags.writeable = False
-    return loaded
+def _load(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
+    """The read-only features and labels of a dataset of scikit-learn, and its column names."""
+    # Importing scikit-learn takes longer than the quickstart's whole training.
+    if name == "digits" and (file := package / "datasets/data/digits.csv.gz").is_file():
+        rows = np.loadtxt(file, delimiter=",")
+        features, labels, columns = rows[:, :-1], rows[:, -1].astype(np.int64), []
+    else:
+        loaded = getattr(import_module("sklearn.datasets"), f"load_{name.replace('-', '_')}")()
+        features, labels, columns = loaded.data, loaded.target, loaded.feature_names
+    features.flags.writeable = labels.flags.writeable = False
+    return features, labels, tuple(map(str, columns))

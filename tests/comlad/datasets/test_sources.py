@@ -271,6 +271,16 @@ def test_unknown_name_suggests_a_similar_one() -> None:
 
 @pytest.mark.parametrize("data", ["breast-cancer", "digits"])
 def test_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch, data: str) -> None:
-    monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
+    monkeypatch.setitem(sys.modules, "sklearn", None)
 
     assert "pip install scikit-learn" in error_for(data, "not-installed")
+
+
+def test_digits_equal_those_of_scikit_learn_even_if_its_file_has_moved(tmp_path: Path) -> None:
+    features, labels, _ = _sources._load("digits", tmp_path)
+
+    samples = read_samples("digits")
+
+    assert np.array_equal(samples.features.reshape(-1, 64) * 16, features)
+    assert np.array_equal(samples.labels, labels)
+    assert samples.labels.dtype == labels.dtype
