@@ -101,6 +101,7 @@ def test_issues_a_certificate_for_each_role(holder: str, identity: PeerIdentity)
     assert stat.S_IMODE(Path("site").stat().st_mode) == 0o700
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -337,6 +338,7 @@ def test_refuses_invalid_options(
     assert option in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_a_site_does_not_need_the_lab_extra() -> None:
     extra = ["matplotlib", "rich", "sklearn", "scipy", "tensorboardX"]
     script = (

@@ -56,6 +56,7 @@ def claim(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
     monkeypatch.setattr(Welcome, "arithmetic", claimed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("changes", [{}, ADAM, SIGN, pytest.param(MLP, marks=pytest.mark.torch)])
 def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
     tmp_path: Path, changes: dict[str, Any]
@@ -115,6 +116,7 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_exact", [False, True])
 def test_exact_audits_stop_a_backdoor_within_the_tolerance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exact: bool

@@ -80,6 +80,7 @@ def test_audits_ban_only_the_attacker(optimizer: dict[str, Any], tmp_path: Path)
 
 @pytest.mark.parametrize("audits", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("optimizer", SLOW)
+@pytest.mark.long
 def test_a_killed_device_continues_from_its_state_directory(
     optimizer: dict[str, Any], audits: bool, tmp_path: Path
 ) -> None:
@@ -98,6 +99,7 @@ def test_a_killed_device_continues_from_its_state_directory(
     assert not summary["faults"]["by_device"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("audits", [False, True])
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_a_device_that_lost_its_state_keeps_training(

@@ -51,6 +51,7 @@ def test_evaluates_a_large_model_in_a_thread(
     assert [thread != server for thread in others] == [large] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("prepared", [EVERY_THIRD, DIVERGES], ids=["finishes", "diverges"])
 def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     prepared: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

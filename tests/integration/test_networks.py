@@ -202,6 +202,7 @@ with socket.create_server(("", 9)) as listener:
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lock", [False, True])
 def test_selects_the_congestion_control(lock: bool) -> None:
     with emulate({"congestion": "cubic"}, 1, lock_congestion=lock) as network:
@@ -222,6 +223,7 @@ def test_refuses_an_unknown_congestion_control() -> None:
     assert (caught.value.key, caught.value.code) == ("network.congestion", "unavailable")
 
 
+@pytest.mark.long
 def test_fails_a_run_whose_relay_has_died(tmp_path: Path) -> None:
     def kill_relay(event: dict[str, Any]) -> None:
         for child in psutil.Process().children() if event["event"] == "listening" else ():
@@ -304,6 +306,7 @@ def interfaces(holder: int) -> list[str]:
     return [entry["ifname"] for entry in json.loads(listing)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("end", "number"),
     [

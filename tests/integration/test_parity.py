@@ -257,6 +257,7 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
         assert (model == simulated["model_sha256"]) == (target == "message")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
 def test_comlad_byzantine_follows_a_schedule(kind: str, tmp_path: Path) -> None:
     tables = DIGITS | {

@@ -60,6 +60,7 @@ def reporting(data: str, **changes: Any) -> Prepared:
     return with_local_data(prepare(read_experiment(tables(data, **changes))), data, report=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("evaluation", STOPPING.values(), ids=STOPPING)
 def test_both_engines_and_a_replay_stop_early_alike(
     data: str, tmp_path: Path, evaluation: dict[str, Any], capsys: pytest.CaptureFixture[str]
@@ -134,6 +135,7 @@ def test_site_metrics_belong_to_the_round_of_their_model(data: str) -> None:
     assert longer.rounds["site_loss"].notna().all()
 
 
+@pytest.mark.long
 def test_a_study_uses_site_metrics_if_the_server_has_none(data: str, tmp_path: Path) -> None:
     experiment = tables(data, rounds=4)
     del experiment["problem"]["test"], experiment["name"]

@@ -107,6 +107,7 @@ def test_equals_the_synchronous_run_if_nobody_is_late(tmp_path: Path, name: str)
     assert summary["model_sha256"] == model_sha256(state.model)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_late_replies_count_and_are_replayed(tmp_path: Path, delays: Delays, name: str) -> None:
     with loopback_server(experiment(*ENDLESS, *CASES[name]), tmp_path) as server:
@@ -122,6 +123,7 @@ def test_late_replies_count_and_are_replayed(tmp_path: Path, delays: Delays, nam
     assert is_replayed(server)
 
 
+@pytest.mark.long
 def test_replays_a_run_with_a_restarted_device_and_server(tmp_path: Path, delays: Delays) -> None:
     prepared = experiment(*ENDLESS, *DM21)
     with loopback_server(prepared, tmp_path) as first, first.devices(*OTHERS):
@@ -169,6 +171,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
     assert is_replayed(second)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["down", "up"])
 def test_a_late_transfer_continues_across_rounds_and_reconnects(tmp_path: Path, way: str) -> None:
     size = 2_000_000
@@ -318,6 +321,7 @@ def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
     assert (summary["privacy"]["mode"], summary["privacy"]["epsilon"]) == ("protected", 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("estimator", [[], FEATURES["dm21"]])
 @pytest.mark.parametrize("attack", ['{kind="replay", delay=5}', '{kind="mimic"}'])
 def test_replays_a_stateful_attacker_whose_reply_expired(

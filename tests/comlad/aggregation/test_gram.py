@@ -60,6 +60,7 @@ class TestNaiveTwins:
         assert len(blocks) > 1
         np.testing.assert_allclose(np.vstack(blocks), naive_distances(vectors), rtol=1e-11)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("f", [0, 100, 451, N - 1])
     def test_nnm(self, dimension: int, f: int) -> None:
         vectors = normal(dimension)
@@ -162,6 +163,7 @@ def test_caf_expands_the_factored_matrix(monkeypatch: pytest.MonkeyPatch) -> Non
     np.testing.assert_allclose(aggregate(vectors, "caf", 5), whole, atol=1e-12)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", RULES, ids=str)
 def test_stores_no_square_matrix(rule: Any) -> None:
     vectors = normal(10, n=4000)

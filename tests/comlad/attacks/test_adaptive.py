@@ -44,6 +44,7 @@ def first_payloads(prepared: Prepared) -> list[Any]:
     return device_messages(prepared.device_group(), assignment, {})[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
 @pytest.mark.parametrize(
     "changes",
@@ -123,6 +124,7 @@ def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
         Schedule(**{key: value})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ATTACKS.builtin)
 def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
     changes = {"problem": {"kind": "softmax-regression"}} if kind in BACKDOORS else {}

@@ -98,6 +98,7 @@ def test_optimal_backdoor_passes_a_filter_that_stops_model_replacement(tmp_path:
     assert adaptive["attack_success_rate"] > 0.9
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_plants_a_backdoor_and_keeps_the_accuracy(kind: str, tmp_path: Path) -> None:
     attack = {"kind": kind, "trigger": {"target": 3}}
@@ -127,6 +128,7 @@ def test_attack_and_evaluation_have_one_trigger() -> None:
         prepared({"kind": "backdoor", "trigger": {"patch": 2}}, evaluation=evaluation)
 
 
+@pytest.mark.sampled
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "data"), [*product(KINDS, ["wine", "devices"]), ("opt-backdoor", "wine")]

@@ -53,6 +53,7 @@ def finish(simulation: Simulation) -> dict[str, Any]:
     return simulation.session.summary("", 0, {})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("factor", "lookback"), [(-1000, 2), (1 + 1e-3, 0)])
 @pytest.mark.parametrize("kind", PRIVATE_STATES)
 def test_catches_a_forged_state(
@@ -127,6 +128,7 @@ def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.Monke
     assert not caught(finish(simulation))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("quorum", [1, 4])
 @pytest.mark.parametrize("kind", PRIVATE_STATES)
 def test_accuses_no_device_after_lost_states_or_skipped_rounds(kind: str, quorum: int) -> None:

@@ -77,6 +77,7 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
     assert "may contain wrong" in describe_audits(simulation.session.summary("", 0, {}))[-1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["adam", "byz-dm21", "quantized downlink"])
 @pytest.mark.parametrize("stop", [6, 12, 13])
 def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:

@@ -81,6 +81,7 @@ def test_refuses_a_budget_that_cannot_apply(steps: int, budget: float, code: Any
         experiment(f"local.steps={steps}", f"local.budget_s={budget}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_a_budget_that_never_binds_changes_no_record(name: str) -> None:
     settings = *CASES[name], "local.steps=4", SPEEDS
@@ -90,6 +91,7 @@ def test_a_budget_that_never_binds_changes_no_record(name: str) -> None:
     assert generous == records(Simulation(experiment(*settings)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_replay_and_snapshot_reproduce_the_model(name: str) -> None:
     prepared = experiment(*CASES[name], *BUDGET, SPEEDS, "network.compute_jitter=0.3")

@@ -59,6 +59,7 @@ def participation(found: Sequence[RoundRecord]) -> list[Participation]:
     return [record.participation for record in found]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", sorted(CASES.keys() - {"partial-participation"}))
 def test_equals_the_synchronous_run_if_nobody_is_late(name: str) -> None:
     assert digest(experiment(*CASES[name], ASYNCHRONOUS)) == digest(experiment(*CASES[name]))
@@ -72,6 +73,7 @@ def test_refuses_updates_that_cannot_be_cached(name: str) -> None:
     assert (error.value.key, error.value.code) == ("devices.max_staleness", "conflict")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", sorted(CASES.keys() - {"skipped-rounds", "large-model"}))
 def test_replay_and_snapshot_reproduce_a_run_with_stragglers(name: str) -> None:
     prepared = experiment(*CASES[name], ASYNCHRONOUS, "rounds=9")
@@ -283,6 +285,7 @@ def test_the_summary_has_each_devices_staleness_and_share_of_the_rounds() -> Non
     assert found["faults"]["missing"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("setting", [ASYNCHRONOUS, "devices.grace=1.5"])
 def test_the_warning_about_a_straggler_names_a_max_staleness_that_helps(setting: str) -> None:
     seconds = [8.5, *[1.0] * 8]

@@ -194,6 +194,7 @@ def test_late_attackers_count_in_synchronous_rounds(deadline: list[str], expecte
     assert not first.participation.missing
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("attackers", ["honest", "first", "last"])
 @pytest.mark.parametrize(
     "policy",

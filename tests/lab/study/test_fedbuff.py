@@ -86,6 +86,7 @@ def test_refuses_settings_that_it_would_ignore(setting: str) -> None:
     assert error.value.code == "conflict"
 
 
+@pytest.mark.long
 def test_a_study_reports_simulated_seconds_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -94,6 +94,7 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
         assert sum(low <= tick <= high for tick in axes.get_xticks()) >= 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "table", "metric"),
     [

@@ -102,6 +102,7 @@ def test_writes_every_round_of_a_run_in_progress(
     assert "run 1 at here" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("failure", "reason"),
     [
