@@ -206,7 +206,8 @@ class Report:
             yield f"- {'; '.join(failed)}: {reason}"
 
     def _image(self, name: str) -> str:
-        return f"![{self.figures[name][0].partition(':')[0].rstrip('.')}]({name}.png)"
+        alternative = self.figures[name][0].partition(":")[0].partition(". ")[0].rstrip(".")
+        return f"![{alternative}]({name}.png)"
 
     def _curves(self) -> Iterable[str]:
         """The metric of each curve plot; empty if there would be too many curves."""
