@@ -101,8 +101,10 @@ def conditions(study: Study) -> str:
 
 def caption(cells: Cells, mark: str = "Bold") -> str:
     """Explain the numbers in a table, and the mark of its best cells."""
-    text = f"{measured(cells)} {mark}: best in its column."
-    if len(cells.results.study.seeds) >= TESTED_SEEDS:
+    text, is_comparison = measured(cells), len(cells.table) > 1
+    if is_comparison:
+        text += f" {mark}: best in its column."
+    if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."

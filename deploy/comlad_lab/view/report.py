@@ -106,7 +106,9 @@ def _text(
     _bytes_table(summary).print(console)
     byzantine = summary.get("configured_byzantine", ())
     table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)
-    show("", *table(["replies", "layers"]))
+    show("", *(lines := table(["replies", "layers"])))
+    if any(line.startswith("shared") for line in lines):
+        show("shared: bytes sent once for all devices of a process, such as the model")
     if byzantine:
         show("* configured as Byzantine")
     if "staleness" in summary:

@@ -181,3 +181,13 @@ def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Rep
     assert f"device 3 counted in {slow['counted']:.0%} of the rounds" in text
     assert "the others were on time in every round" in text
     assert "device  counted  staleness" in text
+
+
+@pytest.mark.parametrize("per_process", [1, 5])
+def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path: Path) -> None:
+    file, out = write_experiment_file(tmp_path, DIGITS | {"rounds": 2}), tmp_path / "out"
+    comlad(["run", str(file), "--engine=inprocess", f"--per-process={per_process}", f"--out={out}"])
+
+    comlad(["report", str(out)])
+
+    assert ("shared: bytes sent once" in (out / "report.txt").read_text()) == (per_process > 1)
