@@ -190,7 +190,7 @@ def _load_difference(results: StudyResults) -> np.ndarray:
 
 
 def relative_loss(run: RunResult) -> float:
-    """Final loss / initial loss."""
+    """F(x_T) / F(x_0)."""
     losses = run.metrics["loss"]
     return losses[-1] / losses[0]
 
