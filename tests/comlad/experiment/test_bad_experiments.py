@@ -200,6 +200,7 @@ BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
         {
             "devices": {"count": 6, "per_round": 3},
             "coding": {"kind": "draco-repetition", "load": 3},
+            "compressor": {"kind": "identity"},
         },
         "conflict",
         "devices.per_round",
