@@ -1,5 +1,6 @@
 """The compressor interface, its optional extensions, and the functions that call compressors."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import chain
@@ -131,17 +132,18 @@ class Sparsifier(Compressor, Protocol):
         """The maximum size of the encoded indices."""
 
 
-class Quantizer(Validated):
+class Quantizer(Validated, ABC):
     """A base class for compressors that send all Q values in a fixed number of bits."""
 
     __slots__ = ()
 
+    @abstractmethod
     def _bits(self, dimension: int) -> int:
-        raise NotImplementedError
+        """The size of the values of a vector with this length, including any scales."""
 
+    @abstractmethod
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         """Check and decode bytes of the right size."""
-        raise NotImplementedError
 
     def check(self, dimension: int) -> None:
         """Accept every length."""
