@@ -5,6 +5,7 @@ An event is a dict with its name under "event"; docs/guides/monitoring.md lists 
 
 import json
 import logging
+import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -46,8 +47,12 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
     return observe
 
 
-def event_printer(as_json: bool) -> Observer:
-    """An observer that prints the progress of the run on stdout, as text or as JSON lines."""
+def event_printer(as_json: bool, json_log: bool = False) -> Observer:
+    """An observer that prints the progress of the run on stdout, as text or as JSON lines.
+
+    It prints no text next to a JSON log, or on a terminal where the log shows the same lines.
+    """
+    is_logged = sys.stdout.isatty() and sys.stderr.isatty() and logger.isEnabledFor(logging.INFO)
     next_round_s = 0.0
     evaluated: Any = None  # the latest evaluated record, which may not have been printed
 
@@ -55,7 +60,7 @@ def event_printer(as_json: bool) -> Observer:
         if as_json:
             with suppress(BrokenPipeError):  # the run continues without its reader
                 print(json.dumps(event), flush=True)
-        elif event["event"] in TEXTS:
+        elif event["event"] in TEXTS and not (json_log or is_logged):
             print(format_event(TEXTS[event["event"]], event), flush=True)
 
     def observe(event: Event) -> None:

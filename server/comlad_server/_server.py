@@ -56,8 +56,7 @@ async def run_program(prepared: Prepared, options: ServerOptions) -> None:
     def accept_stop(stop: Callable[[str], None]) -> None:
         reason.add_done_callback(lambda _: stop(reason.result()))
 
-    is_silent = options.json_log and not options.as_json
-    printer: Observer = (lambda _: None) if is_silent else event_printer(options.as_json)
+    printer = event_printer(options.as_json, options.json_log)
     with exit_in_time(1, logger.error, on_signal), handle_signals():
         try:
             check_steps(await serve(prepared, options, printer, accept_stop))

@@ -1,4 +1,6 @@
 import json
+import logging
+import sys
 
 import pytest
 from run_events import Event, round_event
@@ -45,3 +47,30 @@ def test_prints_the_metrics_of_the_last_evaluation(
     assert printed == [
         {"event": "round", "round": round, "loss": 1.0, "accuracy": 0.5} for round in range(2)
     ]
+
+
+@pytest.mark.parametrize(
+    ("terminals", "level", "is_printed"),
+    [
+        (["stdout", "stderr"], logging.INFO, False),
+        (["stdout", "stderr"], logging.WARNING, True),
+        (["stdout"], logging.INFO, True),
+        (["stderr"], logging.INFO, True),
+    ],
+)
+def test_does_not_repeat_a_line_that_the_log_shows_on_the_terminal(
+    terminals: list[str],
+    level: int,
+    is_printed: bool,
+    *,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name in terminals:
+        monkeypatch.setattr(getattr(sys, name), "isatty", lambda: True)
+    caplog.set_level(level)
+
+    event_printer(as_json=False)({"event": "listening", "address": "127.0.0.1:1"})
+
+    assert capsys.readouterr().out == "listening on 127.0.0.1:1\n" * is_printed
