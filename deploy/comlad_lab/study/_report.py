@@ -158,7 +158,7 @@ class Report:
         """Print the tables, the failed runs, the claims and the output directory."""
         console = Console(highlight=False, markup=False)
         shown = [
-            (tables.study_table(cells, lambda text: f"{text} *"), tables.caption(cells, "*"))
+            (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
             for cells in self._tables
             if cells.options.form != "heat map"
         ]

@@ -191,7 +191,7 @@ def test_prints_tables_and_claims(
     Report(results).print(out)
 
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
-    assert any("0.755 ± 0.005 *" in line for line in lines)
+    assert any("* 0.755 ± 0.005" in line for line in lines)
     assert lines[lines.index("FAILS  No") + 1 :][:3] == [
         *("b: 2.000 ± 0.000 (0 of 2 seeds)", "Because.", "1 of 2 claims hold.")
     ]
