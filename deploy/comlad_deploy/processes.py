@@ -129,7 +129,7 @@ class _DeviceCommand:
 
     @property
     def name(self) -> str:
-        return f"device{'s' if len(self.ids) > 1 else ''} {write_ids(self.ids)}"
+        return _name(self.ids)
 
 
 @dataclass
@@ -248,9 +248,8 @@ class _Cluster:
     async def _pass_events(self, rounds: int) -> None:
         while (event := await _next_event(self._processes[0])) is not None:
             match event:
-                case {"event": "waiting", "devices": [first, *others]}:
-                    more = f" and {len(others)} more" if others else ""
-                    logger.warning("still waiting for device %d%s", first, more)
+                case {"event": "waiting", "devices": ids} if ids:
+                    logger.warning("still waiting for %s to connect", _name(ids))
                     continue
                 case {"event": "downloading", "mb": sent, "of_mb": total}:
                     if sent < total:  # otherwise the devices are only loading their model
@@ -289,6 +288,10 @@ class _Cluster:
         if excluded.issuperset(device.ids):
             return None
         return reason or f"{device.name} exited before the run started"
+
+
+def _name(ids: Sequence[int]) -> str:
+    return f"device{'s' if len(ids) > 1 else ''} {write_ids(ids)}"
 
 
 def _read_summary(directory: Path) -> dict[str, Any]:
