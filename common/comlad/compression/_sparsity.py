@@ -4,6 +4,7 @@ Sparsifiers process the vectors of many devices as one batch. Each single-vector
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 from math import lgamma, log
@@ -132,7 +133,7 @@ class BaseSparsifier(Validated):
         return subset_bits(dimension, self.kept_count(dimension)) if is_sent else 0.0
 
 
-class DataIndependentSparsifier(BaseSparsifier):
+class DataIndependentSparsifier(BaseSparsifier, ABC):
     """A sparsifier that chooses coordinates without looking at their values.
 
     It accesses a vector only through `len(vector)` and a single `vector[indices]`, so a caller can
@@ -145,8 +146,8 @@ class DataIndependentSparsifier(BaseSparsifier):
     def preserves(self) -> Preserved:
         return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
 
-    def mask(self, dimension: int, key: bytes) -> Indices:
-        raise NotImplementedError
+    @abstractmethod
+    def mask(self, dimension: int, key: bytes) -> Indices: ...
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         return self.compress_batch([vector], [draws])[0]
