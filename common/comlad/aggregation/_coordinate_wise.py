@@ -39,9 +39,8 @@ class MeanOfSenders(Component):
     """The mean of the nonzero values in each coordinate, for sparse vectors; not robust.
 
     After top-k, most coordinates have at most one sender, and the plain mean would divide their
-    values by n. Clipping to the median norm beforehand bounds the norm of a Byzantine vector, but
-    that vector still decides every coordinate that no other device sends. DeMo combines sparse
-    updates in the same way (Peng et al., arXiv 2411.19870).
+    values by n. Even after clipping, a Byzantine vector determines every coordinate that no other
+    device sends. DeMo also averages over the senders (Peng et al., arXiv 2411.19870).
     """
 
     uses_weights = True
@@ -106,10 +105,10 @@ class Trimming(Component):
 class TrimmedMean(Trimming):
     """The coordinate-wise trimmed mean (Yin et al., ICML 2018, Definition 2).
 
-    In every coordinate, it drops the b largest and the b smallest values and averages the rest.
-    The robustness guarantee requires b ≥ f. We read the LAD paper's parameter 0.1 as the fraction
-    dropped at each end, although f/N is larger in that paper: with random sparsification most
-    values are zero, so b = f would leave only zeros.
+    In every coordinate, it drops the b largest and the b smallest values and averages the rest. The
+    robustness guarantee requires b ≥ f. We interpret the LAD paper's trimming parameter 0.1 as b/n,
+    even though that gives b < f. With the paper's random sparsification, most values are zero, so
+    b = f would leave only zeros.
     """
 
     uses_weights = True

@@ -20,8 +20,8 @@ class _KrumScores(Component):
     """The ranking of vectors by their Krum scores.
 
     Args:
-        neighbors: The number of nearest neighbors in a score. With weights, a vector counts as
-            one neighbor per sample, and n and f are numbers of samples.
+        neighbors: The number of nearest neighbors in a score. With sample weights, a vector counts
+            as one neighbor per sample, and n and f are numbers of samples.
     """
 
     neighbors: Literal["n-f-2", "n-f-1"] = "n-f-2"
@@ -108,11 +108,11 @@ class MultiKrum(_KrumScores):
 class Bulyan(Component):
     """Select n − 2f vectors by Krum and average them around their median (El Mhamdi et al., 2018).
 
-    "The Hidden Vulnerability of Distributed Learning in Byzantium", ICML 2018. Krum selects one of
-    the remaining vectors, θ = n − 2f times. Then, in every coordinate, the θ − 2f selected values
-    nearest to their median are averaged. With r vectors remaining, a score uses r − f − 2
-    neighbors, but at least one. Ties between scores are broken at random; ties between values go to
-    the smaller value.
+    "The Hidden Vulnerability of Distributed Learning in Byzantium", ICML 2018. Krum runs θ = n − 2f
+    times, and each run selects one of the remaining vectors. Then, in every coordinate, the θ − 2f
+    selected values nearest to their median are averaged. With r vectors remaining, a Krum score
+    uses r − f − 2 neighbors, but at least one. Ties between scores are broken at random; ties
+    between values go to the smaller value.
 
     Requires n ≥ 4f + 3.
     """

@@ -24,8 +24,8 @@ class NearestNeighborMixing(Component):
     Allouah, Farhadkhani, Guerraoui, Gupta, Pinot and Stephan, "Fixing by Mixing", AISTATS 2023.
     Ties are broken at random rather than by device ID, which an attacker may have chosen.
 
-    NNM raises the accuracy on non-IID data, but it admits backdoors that the aggregator alone would
-    stop: it mixes a nearby Byzantine vector into the honest ones.
+    NNM raises the accuracy on non-IID data, but it also mixes nearby Byzantine vectors into the
+    honest ones. It can therefore let through backdoors that the aggregator alone would stop.
     """
 
     uses_weights = True
@@ -186,10 +186,10 @@ class _Clipper(Component, ABC):
 class Clipping(_Clipper):
     """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
-    x ← x · min(1, limit/‖x‖₂) bounds the effect of a Byzantine vector. It has no κ, because honest
-    vectors may be clipped too. Clipping to the median norm before `mean` does not depend on f: a
-    minority of the devices with a fraction δ of the weight adds at most δ times an honest norm to
-    the aggregate.
+    Each vector x becomes x · min(1, limit/‖x‖₂). Clipping has no robustness coefficient κ, because
+    honest vectors may be clipped too. Clipping to the median norm does not need to know f. If it is
+    followed by `mean`, a Byzantine minority that holds a fraction w of the total weight contributes
+    at most w times the largest honest norm.
 
     Args:
         limit: The maximum norm, or "median" for the median norm of each round. Each device counts
@@ -211,8 +211,8 @@ class Clipping(_Clipper):
 class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     """Clip the k largest vectors to the next largest norm (ARC, Allouah et al., ICLR 2025).
 
-    k = ⌊2f(n − f)/n⌋. Allouah, Guerraoui, Gupta, Jellouli, Rizk and Stephan, "Adaptive Gradient
-    Clipping for Robust Federated Learning", arXiv 2405.14432. Requires n > 2f.
+    "Adaptive Gradient Clipping for Robust Federated Learning", arXiv 2405.14432. The number of
+    clipped vectors is k = ⌊2f(n − f)/n⌋. Requires n > 2f.
     """
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:

@@ -22,17 +22,14 @@ MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that
 class MoNNA(NeedsHonestMajority):
     """The mean of the n − f vectors nearest to a trusted vector (Farhadkhani et al., ICML 2023).
 
-    "Robust Collaborative Learning with Linear Gradient Overhead", where each node trusts itself.
-    The trusted vector is one of the n − f. Ties are broken at random.
+    "Robust Collaborative Learning with Linear Gradient Overhead". In the paper, each node trusts
+    its own vector. The n − f averaged vectors include the trusted one. Ties are broken at random.
 
     Requires n > 2f. A round without the trusted device's vector is skipped.
 
-    It has no κ, because κ must hold for every set of n − f vectors. If the trusted vector x_t is
-    honest, then ‖aggregate − x̄‖² ≤ 4f · V, where V is the mean of ‖x_i − x̄‖² over the honest
-    vectors. Proof: k ≤ f Byzantine vectors replace k honest x_j and are no farther from x_t. So
-    (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖, summed over the replaced vectors. This is at most
-    2√(k Σ‖x_j − x_t‖²), summed over all honest vectors, and
-    Σ‖x_j − x_t‖² = (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
+    It has no robustness coefficient κ, because its guarantee requires an honest trusted vector. In
+    that case, ‖aggregate − x̄‖² ≤ 4f · V, where x̄ is the honest mean and V is the mean of
+    ‖x_i − x̄‖² over the honest vectors.
 
     Args:
         trusted: The ID of a device that is known to be honest.
@@ -63,12 +60,11 @@ class NormThresholding(Component):
     """The mean of the ⌈(1 − β)n⌉ vectors with the smallest norms (Ghosh et al., 2019).
 
     Ghosh, Maity, Kadhe, Mazumdar and Ramchandran, "Communication-Efficient and Byzantine-Robust
-    Distributed Learning", arXiv 1911.09721. We use the norm of the decoded vector, because a
-    Byzantine device could misreport the norm of its uncompressed gradient. Ties are broken at
-    random.
+    Distributed Learning", arXiv 1911.09721. The server computes each norm from the decompressed
+    vector, because a Byzantine device could misreport its norm. Ties are broken at random.
 
-    The paper assumes β ≥ f/n. LAD (Com-TGN in Section VII) uses β = 0.2 although its f/N is 0.3.
-    There is no κ: a Byzantine vector with a small enough norm is averaged, whatever its direction.
+    The paper assumes β ≥ f/n. The LAD paper's baseline Com-TGN uses β = 0.2 with f/n = 0.3. There
+    is no robustness coefficient κ: any vector with a small enough norm is averaged.
 
     Args:
         beta: β, the fraction of the vectors to drop (default: f/n).
@@ -101,15 +97,15 @@ class FLTrust(Component):
 
     "FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping", Algorithm 2. Every other
     vector is scaled to the norm of the trusted vector, and has the weight max(cosine, 0). If all
-    weights are 0, which the paper leaves open, the result is the trusted vector.
+    weights are 0, we return the trusted vector; the paper does not cover this case.
 
-    The paper's server trains on a root dataset of about 100 samples from all classes. Here the
-    server's operator runs one device on that dataset. A round without its vector is skipped.
-    If the server distributes the data, the root dataset is that device's task in each round.
+    The paper's server trains on a root dataset of about 100 samples from all classes. Here, a
+    trusted device holds that dataset, and rounds without its vector are skipped. If the server
+    distributes the data, the subsets assigned to that device serve as the root dataset.
 
-    It does not depend on f, and needs no honest majority: the result is never longer than the
-    trusted vector, and never points against it. It has no κ, and an attacker that aligns its
-    vector with the trusted one can still plant a backdoor.
+    FLTrust needs neither f nor an honest majority: the result never has a larger norm than the
+    trusted vector, and never points against it. It has no robustness coefficient κ, and an attacker
+    that aligns its vector with the trusted one can still plant a backdoor.
 
     Args:
         trusted: The ID of the device with the root dataset.

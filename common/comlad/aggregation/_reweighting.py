@@ -97,9 +97,9 @@ class MaximumCorrentropy(NeedsHonestMajority):
     """A local maximum of Σ exp(−‖z − x_i‖² / 2σ²) (Luan, Li, Liu and Chen, TNNLS 36(1), 2025).
 
     "Robust federated learning: maximum correntropy aggregation against Byzantine attacks". Starting
-    from the coordinate-wise median, it repeats z ← Σ k_i x_i / Σ k_i, where k_i is the kernel at z,
-    until z moves by less than 1e-8 σ. The default σ is our own, because we could not verify the
-    paper's choice.
+    from the coordinate-wise median, it repeats z ← Σ k_i x_i / Σ k_i, where
+    k_i = exp(−‖z − x_i‖² / 2σ²). It stops when z moves by less than 1e-8 σ. The default σ is our
+    own, because we could not verify the paper's choice.
 
     Requires n > 2f. Vectors whose squared norm overflows get weight 0.
 
@@ -151,13 +151,13 @@ class CenteredClipping(NeedsHonestMajority):
     v ← v + (1/n) Σ (x_i − v) · min(1, τ / ‖x_i − v‖) for L iterations. v starts at the previous
     aggregate, or at 0 in the first round.
 
-    The paper sets τ in proportion to the standard deviation of the honest vectors, which is
-    unknown, and a fixed τ (100 in ByzFL) suits only one gradient scale. Our default, which is not
-    from a paper, is the median of ‖x_i − v‖, recomputed in each iteration. It is at most the
-    largest honest distance, so Byzantine vectors move v by at most f/n of that distance per
-    iteration.
+    The paper sets τ in proportion to the standard deviation of the honest vectors, which the server
+    does not know. A fixed τ (100 in ByzFL) suits only one gradient scale. Our own default is the
+    median of ‖x_i − v‖, recomputed in each iteration. This median never exceeds the largest
+    distance of an honest vector from v.
 
-    Requires n > 2f. It has no κ, because the result depends on the previous aggregate.
+    Requires n > 2f. It has no robustness coefficient κ, because the result depends on the previous
+    aggregate.
 
     Args:
         radius: τ, the clipping radius (default: the median distance).
@@ -185,10 +185,11 @@ class CenteredClipping(NeedsHonestMajority):
 
 @dataclass(frozen=True, slots=True)
 class FABA(NeedsHonestMajority):
-    """Remove the vector farthest from the mean f times, then average (Xia et al., IJCAI 2019).
+    """Remove f outliers one at a time, then average the rest (Xia et al., IJCAI 2019).
 
     "FABA: An Algorithm for Fast Aggregation against Byzantine Attacks in Distributed Neural
-    Networks". The mean is recomputed after each removal. Ties are broken at random.
+    Networks". Each step removes the vector farthest from the current mean. Ties are broken at
+    random.
 
     Requires n > 2f.
     """
@@ -231,12 +232,12 @@ class FABA(NeedsHonestMajority):
 class CAF(NeedsHonestMajority):
     """The covariance-bound-agnostic filter (Allouah, Guerraoui and Stephan, ICML 2025).
 
-    "Towards Trustworthy Federated Learning with Untrusted Participants". The weights c_i start at
-    1. While Σ c_i > n − 2f, each c_i is multiplied by 1 − τ_i / max τ, where τ_i = ⟨v, x_i − µ⟩².
-    Here µ is the weighted mean, and v is the top eigenvector of the weighted covariance, with
-    eigenvalue λ. The maximum is over the vectors with c_i > 0, so each step removes one vector. The
-    aggregate is the µ with the lowest λ. We compute v exactly from the n×n Gram matrix; ByzFL runs
-    one power iteration from a random vector.
+    "Towards Trustworthy Federated Learning with Untrusted Participants". Each vector x_i has a
+    weight c_i, initially 1. While Σ c_i > n − 2f, each c_i is multiplied by 1 − τ_i / max τ, where
+    τ_i = ⟨v, x_i − µ⟩². Here µ is the weighted mean, and v is the top eigenvector of the weighted
+    covariance, with eigenvalue λ. The maximum is over the vectors with c_i > 0, so each step
+    removes one vector. The aggregate is µ from the step with the lowest λ. We compute v exactly;
+    ByzFL runs one power iteration from a random vector.
 
     Requires n > 2f. Vectors whose squared norm overflows start with weight 0.
     """

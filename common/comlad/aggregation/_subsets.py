@@ -28,8 +28,8 @@ class MDA(NeedsHonestMajority):
 
     Minimum-diameter averaging, from "Genuinely Distributed Byzantine Machine Learning". The
     diameter of a subset is its largest pairwise distance. Distances that agree to 12 digits are
-    tied, and ties are broken at random. Instead of trying all subsets, the search bisects on the
-    diameter r: a subset exists if f vertices cover all edges longer than r.
+    tied, and ties are broken at random. The search uses bisection on the diameter instead of trying
+    all subsets.
 
     Requires n > 2f, and f ≤ 50 with `exact`.
 
@@ -114,8 +114,8 @@ class SMEA(NeedsHonestMajority):
     top eigenvalue of the covariance. Eigenvalues that agree to 12 digits are tied, and ties are
     broken at random.
 
-    Requires n > 2f. The search is exhaustive and must finish within seconds, which limits f to 9
-    for 20 vectors and to 2 for 100 vectors.
+    Requires n > 2f. The search is exhaustive. To keep it within seconds, f is limited: for example,
+    to 9 for 20 vectors and to 2 for 100 vectors.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:

@@ -58,10 +58,10 @@ class _NormBounded(Validated):
 class ModelNegation(_NormBounded):
     """Train the model locally, then push the server's model in the opposite direction.
 
-    The attacker runs gradient descent on all data from the first model that it receives, x_0, to
-    x*. It then sends x* − x_0 as its gradient in every round. Its norm is close to the honest
-    norms, so clipping hardly reduces it. If rand-k lets devices draw their own coordinates, the
-    attacker sends the largest ones.
+    The attacker trains the first model that it receives, x_0, on all data and obtains x*. In every
+    round, it sends x* − x_0 as its gradient, scaled to about the largest honest norm so that
+    clipping has little effect. If `random-sparsification` lets devices draw their own coordinates,
+    the attacker picks the largest coordinates instead of random ones.
 
     Attacker knowledge: the data of all subsets, which every device receives with redrawn tasks.
 
@@ -108,7 +108,7 @@ class ClassSwap(_NormBounded):
 
 @dataclass(frozen=True, slots=True)
 class SelectiveOmission:
-    """Send only honest updates, but no reply if the task consists mostly of certain classes.
+    """Send honest updates, but skip rounds in which the assigned data is mostly of certain classes.
 
     No reply is wrong, so no audit fails, but the model sees these classes less often. Networked
     rounds wait for the missing replies as they do for `crash`.
@@ -154,9 +154,10 @@ class Lone(Validated):
     """Undo earlier progress in the coordinates that no honest device sends (comlad's own attack).
 
     With top-k, most coordinates have no honest sender in a round, so the attackers alone determine
-    them. There they send −h, where h ← µ h + M and M is the honest mean. The message is scaled to
-    the median honest norm, so clipping does not affect it. If devices cannot choose their
-    coordinates, the attack concentrates that norm on the coordinates where |h| is largest.
+    them. In those coordinates they send −h, where h ← µ h + M accumulates the honest mean M. The
+    message is scaled to the median honest norm, so clipping does not affect it. If devices cannot
+    choose their coordinates, the attack concentrates that norm on the coordinates where |h| is
+    largest.
 
     Attacker knowledge: the vectors of all honest devices.
 

@@ -46,7 +46,8 @@ class ModelReplacement(Backdoor):
     """The poisoned update, scaled up to outweigh the honest updates in the mean.
 
     Bagdasaryan et al., "How To Backdoor Federated Learning", AISTATS 2020, Equation 3
-    (train-and-scale). With [local] steps, a single late round of [attack] schedule suffices.
+    (train-and-scale). With [local] steps, attacking in a single late round is enough; set that
+    round with [attack] schedule.
 
     Attacker knowledge: the data of its own subsets, and the numbers of devices and attackers.
 
@@ -65,10 +66,10 @@ class ModelReplacement(Backdoor):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DistributedBackdoor(Backdoor):
-    """Each attacker trains on one part of the trigger, and the whole trigger is used in the test.
+    """Each attacker trains on one part of the trigger, and evaluation uses the whole trigger.
 
     Xie et al., "DBA: Distributed Backdoor Attacks against Federated Learning", ICLR 2020. The
-    pixels, columns or tokens are divided among the attackers in order of device id.
+    trigger's pixels, columns or tokens are divided among the attackers in order of device id.
 
     Attacker knowledge: the data of its own subsets, and the ids of the other attackers.
 
@@ -93,13 +94,12 @@ class BoundedBackdoor(Backdoor):
     """The poisoned update, scaled up or down to a norm that passes clipping and norm filters.
 
     Sun et al., "Can You Really Backdoor Federated Learning?", arXiv 1911.07963, Section 2. The
-    paper projects after every local step; this attack scales the final update.
+    paper bounds the norm after every local step; this attack scales only the final update.
 
     Attacker knowledge: the data of its own subsets, and the server's bound if `norm` is set.
 
     Args:
-        norm: The norm of the update (default: the norm of the device's update on clean data, which
-            it computes too).
+        norm: The norm of the update (default: the norm of the device's update on clean data).
     """
 
     norm: PositiveFloat | None = None
@@ -113,15 +113,15 @@ class BoundedBackdoor(Backdoor):
 class ToleranceBackdoor(Validated):
     """The honest update, shifted toward a backdoor by less than a rounding tolerance.
 
-    Each coordinate moves by `size` τ max|g| in the direction of the gradient on samples with the
-    trigger, where g is the honest update and τ is the rounding bound. In coordinates whose honest
-    gradients are 0, Adam turns the shift into a full step.
+    Let g be the honest update, and τ the largest relative rounding difference between honest hosts.
+    Each coordinate moves by `size` · τ · max|g|, with the sign of the gradient on poisoned samples.
+    Adam normalizes each coordinate, so it amplifies this shift where honest gradients are 0.
 
     Attacker knowledge: the data of its own subsets.
 
     Args:
         trigger: The pattern and its target, as for `backdoor`.
-        size: The shift in units of τ; the tolerance of audits is at least 2.
+        size: The shift in units of τ. Audits that allow for rounding accept at least 2 units.
     """
 
     trigger: Trigger | None = None

@@ -101,9 +101,9 @@ class Replay(_DelayedAttack):
 class BitFlip(Validated):
     """The device's own honest vector, with one bit flipped in each affected value.
 
-    Xie et al., arXiv 1802.10116. Flipping the sign bit at rate 1 negates the vector, which Gorbunov
-    et al. (Byz-VR-MARINA, ICLR 2023) call bit flipping. "any" models a memory error: a flipped
-    exponent bit makes a value huge, tiny or non-finite. The server rejects non-finite vectors.
+    Xie et al., arXiv 1802.10116. The defaults negate the whole vector, which Gorbunov et al.
+    (Byz-VR-MARINA, ICLR 2023) call bit flipping. Setting bit = "any" models a memory error: a
+    flipped exponent bit makes a value huge, tiny or non-finite.
 
     Attacker knowledge: its own honest vector.
 

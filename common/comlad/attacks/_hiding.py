@@ -31,16 +31,16 @@ class ALittleIsEnough(Validated):
     """A little is enough (ALIE): the honest mean minus z standard deviations, M − z σ.
 
     Baruch, Baruch and Goldberg, NeurIPS 2019, arXiv 1902.06156. M and σ are the coordinate-wise
-    mean and standard deviation of the honest vectors. z is chosen so that s honest devices are
-    expected to be farther from M than the attackers, enough to form a majority with them:
-    s = ⌊n/2 + 1⌋ − f and z = Φ⁻¹((n − f − s)/(n − f)). This gives z = 0 for some n and f, such as
-    n = 10 and f = 2; in that case, set z explicitly.
+    mean and standard deviation of the honest vectors. The attackers need s = ⌊n/2 + 1⌋ − f more
+    devices for a majority. They choose z so that s honest vectors are expected to be farther from M
+    than the attack vector: z = Φ⁻¹((n − f − s)/(n − f)), where Φ is the standard normal CDF. The
+    formula gives z = 0 for some n and f, such as n = 10 and f = 2; in that case, set z explicitly.
 
     Attacker knowledge: the vectors of all honest devices.
 
     Args:
         f: The number of Byzantine devices (default: the number in the run).
-        z: The number of standard deviations (default: the formula above).
+        z: The number of standard deviations (default: the paper's formula in n and f).
         direction: "minus" for M − z σ, "plus" for M + z σ.
     """
 
@@ -80,16 +80,16 @@ def largest_z(n: int, f: int) -> float:
 class MinMax(Validated):
     """Min-max: the largest perturbation that stays within the diameter of the honest vectors.
 
-    Shejwalkar and Houmansadr, "Manipulating the Byzantine", NDSS 2021, Section IV. The attack sends
-    m = M + γ p with the largest γ for which max_i ‖m − c_i‖ ≤ max_{i,j} ‖c_i − c_j‖. The c_i are
-    the honest vectors, M is their mean and σ is their standard deviation.
+    Shejwalkar and Houmansadr, "Manipulating the Byzantine", NDSS 2021, Section IV. Let c_i be the
+    honest vectors, M their mean and σ their standard deviation. The attack sends m = M + γ p, where
+    p is the `direction` and γ is the largest value with max_i ‖m − c_i‖ ≤ max_{i,j} ‖c_i − c_j‖.
 
     Attacker knowledge: the vectors of all honest devices.
 
     Args:
         direction: p: "std" for −σ, "unit" for −M/‖M‖, "sign" for −sign(M).
-        start: The initial γ for the search in the paper's Algorithm 1 (10 in the released code),
-            which finds at most twice this value. By default, γ is computed exactly.
+        start: If set, γ is found by the paper's search (Algorithm 1), which starts at this value
+            and can at most double it. The released code uses 10. By default, γ is computed exactly.
     """
 
     direction: Literal["std", "unit", "sign"] = "std"
@@ -164,8 +164,8 @@ class Mimic(Validated):
     µ ← (t µ + M)/(t + 1) and z ← t z + v/‖v‖, and then normalizes z. Here M is the honest mean and
     v = Σ_j (c_j − µ)⟨c_j − µ, z⟩. Initially, z = c_j − M for the c_j farthest from M.
 
-    After the warmup, the paper always copies the same device. We choose again in every round,
-    because a device's data changes between rounds unless tasks are fixed.
+    In the paper, the attackers always copy the same device after the warmup. Here they choose anew
+    in every round, because a device's data changes between rounds unless tasks are fixed.
 
     Attacker knowledge: the vectors of all honest devices.
 
@@ -207,8 +207,8 @@ class Mimic(Validated):
 class Oldest:
     """A copy of the stalest honest update in the server's cache, which amplifies its staleness.
 
-    The attack needs [devices] max_staleness and the in-process engine. Otherwise all honest vectors
-    that it sees are fresh, and it copies the one with the lowest device id.
+    The attack needs [devices] max_staleness and the in-process engine. Without them, it sees no
+    stale updates, and copies the update of the honest device with the lowest id.
 
     Attacker knowledge: the cached updates of all honest devices, and their staleness.
     """

@@ -93,9 +93,9 @@ class OptimalALittleIsEnough(_OptimalAttack):
     """Optimal ALIE: M + τ σ with the τ that does the most damage to the server's aggregator.
 
     Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
-    and standard deviation of the honest vectors. A line search over τ ≥ 0 maximizes the distance
-    between M and the aggregate of the honest vectors and f copies of M + τ σ. The search ignores
-    compression and any state of the aggregator.
+    and standard deviation of the honest vectors. The attacker simulates the aggregator on the
+    honest vectors plus f copies of M + τ σ. A line search finds the τ ≥ 0 that moves the aggregate
+    farthest from M. The search ignores compression and any state of the aggregator.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
 
@@ -128,10 +128,10 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
     """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
 
     The attacker wants the aggregate to be M + p, where M is the honest mean. In every round, it
-    simulates the aggregator on f copies of six candidates, and sends the one that comes closest:
-    M + (n/f) p, which is exact for the mean; M plus p scaled to 0.5, 1 or 2 times the median
-    distance of honest vectors from M; and M + z σ sign(p) for z = 0.7 or 3, where σ is their
-    standard deviation (as in Baruch et al., NeurIPS 2019). The simulation ignores compression.
+    simulates the aggregator on six candidates, ignoring compression, and sends the one that comes
+    closest to that goal. One candidate is M + (n/f) p. Three are M + r p/‖p‖, where r is 0.5, 1 or
+    2 times the median distance of the honest vectors from M. Two are M + z σ sign(p), where z is
+    0.7 or 3 and σ is the standard deviation of the honest vectors (as in `alie`).
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
     """
@@ -186,10 +186,10 @@ def maximize(function: Callable[[float], float], evaluations: int) -> float:
 class Shift(Validated):
     """The honest mean, shifted in a mixture of directions: M + size · r · p/‖p‖.
 
-    This family of attacks is comlad's own. A study's `search` finds its strongest member. M
+    This family of attacks is comlad's own. A study can `search` for the most damaging parameters. M
     and σ are the mean and standard deviation of the honest vectors c_j, and r² is the mean of
-    ‖c_j − M‖². With size 1, the vector is as far from M as a typical honest one. p is a weighted
-    sum of six unit directions.
+    ‖c_j − M‖². With size 1, the vector is as far from M as a typical honest one. p is a sum of six
+    unit vectors, weighted by the parameters `mean` through `noise` below.
 
     Attacker knowledge: the vectors of all honest devices; with `adapt`, also the aggregator.
 
@@ -200,7 +200,7 @@ class Shift(Validated):
         own: The weight of the device's negated honest vector, as in `sign-flip`.
         model: The weight of the model x_t, which makes each step shrink the model.
         shortest: The weight of c_j − M for the c_j with the smallest norm.
-        noise: The weight of σ times Gaussian noise that is fixed, so that its effect accumulates.
+        noise: The weight of σ times Gaussian noise. The noise is fixed, so its effect accumulates.
         signs: If true, replace p with sign(p) σ, which targets coordinate-wise aggregators.
         adapt: If true, try six multiples of `size` from 0.5 to 10 in every round, and send the one
             that moves the aggregate farthest along p.

@@ -17,9 +17,9 @@ _MARGIN = 1 - 1e-6
 class SignFlip(Validated):
     """An honest vector times a negative factor (LAD, Section VII).
 
-    LAD flips the device's own vector, as do Gorbunov et al. (Byz-VR-MARINA, ICLR 2023), who call it
-    bit flipping. ByzFL flips the honest mean, and the released code of Byz-DM21 flips a random
-    honest vector. LAD uses the factor −2, and the others use −1.
+    LAD and Byz-VR-MARINA (Gorbunov et al., ICLR 2023) flip the device's own vector. ByzFL flips the
+    honest mean, and the released code of Byz-DM21 flips a random honest vector. LAD uses the factor
+    −2, and the others use −1.
 
     Attacker knowledge: its own honest vector; for "mean" and "random", the vectors of all
     honest devices.
@@ -80,8 +80,8 @@ class InnerProductManipulation(Validated):
 
     Xie, Koyejo and Gupta, "Fall of Empires", UAI 2019, arXiv 1903.03936. The goal is a negative
     inner product between the aggregate and the honest mean. A small ε stays close to the honest
-    vectors and so evades robust aggregators. With f of n devices, the attack reverses the plain
-    mean if ε f > n − f.
+    vectors and so evades robust aggregators. With f attackers among n devices, the attack reverses
+    the plain mean if ε f > n − f.
 
     Attacker knowledge: the vectors of all honest devices.
 
@@ -102,7 +102,7 @@ class InnerProductManipulation(Validated):
 
 @dataclass(frozen=True, slots=True)
 class FallOfEmpires(Validated):
-    """Fall of Empires (FOE): 1 − τ times the mean of the honest vectors.
+    """Fall of Empires (FOE): (1 − τ) times the mean of the honest vectors.
 
     This is `ipm` with ε = τ − 1, in the notation of later papers. Note that ByzFL's τ is the ε of
     `ipm`. `opt-ipm` searches for the most damaging factor.
@@ -129,9 +129,10 @@ class NormHiding(Validated):
     """The reversed honest mean, with the largest norm that survives norm thresholding.
 
     `norm-thresholding` (Ghosh et al., arXiv 1911.09721) keeps the k = ⌈(1 − β) n⌉ vectors with the
-    smallest norms. It keeps all f Byzantine vectors if at most k − f honest norms are smaller. The
-    attack therefore uses a norm just below the (k − f + 1)-th smallest honest norm, clamped to the
-    range of the honest norms. Compressors that change norms make this inexact.
+    smallest norms. All f Byzantine vectors are kept if at most k − f honest vectors have a smaller
+    norm. The attack therefore uses a norm just below the (k − f + 1)-th smallest honest norm,
+    clamped to the range of the honest norms. The attack is only approximate if the compressor
+    changes norms.
 
     Attacker knowledge: the vectors of all honest devices, and β.
 

@@ -15,9 +15,9 @@ from comlad.problems import LabelledObjective, Objective
 class LabelFlip:
     """Honest training on flipped labels (data poisoning).
 
-    As in Karimireddy et al., ICML 2021, label y becomes K − 1 − y with K classes, and −y for
-    regression targets and ±1 labels. The estimator's state, such as momentum, is also computed from
-    the flipped labels.
+    As in Karimireddy et al., ICML 2021, label y becomes K − 1 − y, where K is the number of
+    classes. Regression targets and ±1 labels are negated. The estimator's state, such as momentum,
+    is also computed from the flipped labels.
 
     Attacker knowledge: the data of its own subsets.
     """

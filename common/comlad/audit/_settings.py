@@ -19,33 +19,32 @@ class Audit(Validated):
     """The [audit] table: the server recomputes random replies, and bans devices that cheat.
 
     Args:
-        per_round: The number of replies to audit per round; a fraction is the probability of one
-            more (default: 2, or 0.1 if an audited device must upload its state).
-        alert: The number of rounds, at the start and after each failed audit, in which at least one
-            reply is audited (default: 20 if `per_round` defaults to 0.1, otherwise 0).
-        by_distance: The probability that a reply is drawn in proportion to its squared distance
-            from the aggregate instead of uniformly.
+        per_round: The average number of audits per round. The default is 2, or 0.1 if devices have
+            private state, such as a momentum, that they must upload for each audit.
+        alert: At least one reply per round is audited for this many rounds after the start and
+            after each failed audit (default: 20 if `per_round` defaults to 0.1, otherwise 0).
+        by_distance: The fraction of audits that select a reply with a probability proportional to
+            its squared distance from the aggregate. The remaining audits select uniformly.
         strikes: The number of wrong replies after which a device is banned.
-        unanswered: The number of ignored requests for its state after which a device is banned.
-        forgive: The number of audits that a device must pass until an ignored request no longer
-            counts against it.
-        heterogeneous: The ids of the devices whose hosts may round differently from the server's.
-            Their replies need only be close to the server's, which an attacker can exploit
-            (default: any device that claims so if the tolerance is negligible, otherwise none).
-        closing: The length of the closing phase. In these last rounds each device is audited once
-            more on average, and all are audited in the final round. A failed audit extends the run
-            to at least this many further rounds. 0 disables both.
+        unanswered: A device is banned after it ignores this many requests for its private state.
+        forgive: An ignored request is forgiven once the device has passed this many later audits.
+        heterogeneous: The ids of the devices whose floating-point results may differ from the
+            server's. Audits grant them a tolerance, which an attacker can exploit. If unset, any
+            device can request a tolerance, but only in float64 runs where it is negligible.
+        closing: The number of final rounds with extra audits: about one per device, plus an audit
+            of every device in the last round. After a failed audit, the run also continues for at
+            least this many rounds. 0 disables the extra audits and this extension.
         rollback: When a device is banned, restore the model from before its first wrong update, and
             repeat the rounds since then.
-        history_mb: The memory, in MB, for the models of the first rounds. A rollback repeats all
-            rounds that did not fit; with 0 it returns to the initial model.
-        lookback: If devices have private state, a reply that is this many times as far from the
-            aggregate as the median reply makes the server recompute all earlier replies of its
-            device; 0 does so for every reply. This requires `rollback` and `strikes` = 1.
-        reassign: With one subset per device, give the subsets of silent and banned devices to the
-            others. Every device then receives all data.
+        history_mb: The memory, in MB, for the models that a rollback can restore. Once it is full,
+            later models are not stored. With 0, a rollback returns to the initial model.
+        lookback: If a reply's distance from the aggregate is at least this multiple of the median
+            distance, the server recomputes all of that device's earlier replies. This check applies
+            only to devices with private state, and requires `rollback` and `strikes` = 1.
+        reassign: With one subset per device, give the subsets of unresponsive and banned devices to
+            the remaining devices. To make this possible, every device receives all data.
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
-        keep_replies: Write all replies to disk, for comlad verify --rounds.
+        keep_replies: Write all replies to disk, so that `comlad verify --rounds` can check them.
     """
 
     per_round: int | float | None = None

@@ -20,9 +20,8 @@ _MAX_COPIED = 2**16
 class Cyclic(Validated):
     """The cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
 
-    Row i of the task matrix Ŝ has ones at i, i+1, …, i+d−1 modulo N. In every round, the tasks T
-    and the permutation p are drawn independently, and device i sends
-    g_i = Σ_{k: ŝ(T_i, k) = 1} ∇f_{p_k}(x) / d.
+    Each round assigns a random task T_i to device i, and independently draws a permutation p of the
+    subsets. The device sends the mean of ∇f_{p_k}(x) over k = T_i, …, T_i + d − 1, modulo N.
 
     Args:
         load: d, the number of gradients that a device computes per round. 1 means no redundancy, as

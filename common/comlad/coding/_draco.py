@@ -45,13 +45,13 @@ class Draco(Validated):
 class DracoRepetition(Draco):
     """A fractional repetition code with majority votes in groups (DRACO, ICML 2018, Section 3).
 
-    The devices are divided into groups of r, and r must divide N. All devices of a group compute
-    the same r subsets and send the mean gradient. From each group, the server takes the unique
-    vector that more than s = ⌊(r−1)/2⌋ devices sent. That vector is correct if at most s devices of
-    the group are Byzantine, however many are missing. Groups are redrawn in every round.
+    The devices form groups of size r = `load`, which must divide N. All devices of a group send the
+    mean gradient of the same r subsets. From each group, the server takes the unique vector that
+    more than s = ⌊(r−1)/2⌋ devices sent. That vector is correct if at most s devices of the group
+    are Byzantine, however many are missing. Groups are redrawn in every round.
 
-    Heterogeneous hardware rounds differently. If too few vectors are identical, vectors that agree
-    up to rounding count as equal, and the server takes their coordinate-wise median.
+    Floating-point results can differ across hardware. If too few vectors are identical, the server
+    takes the coordinate-wise median of the vectors that agree up to rounding errors.
     """
 
     requires: ClassVar[Literal["equality"]] = "equality"
@@ -138,27 +138,27 @@ def _vote(
 class DracoCyclic(Draco):
     """A cyclic code that recovers the exact mean (DRACO, Chen et al., ICML 2018, Section 4).
 
-    The device with row i sends Σ_t c_t ∇f_{p_{i+t}}(x) for t = 0, …, r−1, with indices modulo N.
-    The weights c sum to 1 and make the N rows a codeword of a complex Reed-Solomon code with r−1
-    parity checks. The server locates up to s = ⌊(r−1)/2⌋ Byzantine devices and computes the mean
-    gradient without them. With k missing devices, it locates e errors if 2e + k ≤ r−1.
+    Let r be the load and p a random permutation of the subsets. The device with task i sends
+    Σ_t c_t ∇f_{p_{i+t}}(x), with t = 0, …, r−1 and indices modulo N. The weights c_t are chosen so
+    that the N vectors form a Reed-Solomon codeword with r−1 parity checks. The server locates up to
+    s = ⌊(r−1)/2⌋ Byzantine devices and computes the mean gradient without them. If k devices are
+    missing, it can locate e Byzantine devices as long as 2e + k ≤ r−1.
 
-    Honest rows differ from the codeword only by rounding errors. Decoding amplifies those errors if
-    many adjacent rows are Byzantine: by 10^8 for 20 adjacent rows out of 100. Decoding fails if the
-    error of the mean could exceed 10^5 times the tolerance. This is rare, because rows are assigned
-    at random in each round. Colluding attackers can make honest rows between theirs look Byzantine
-    (a framing attack). Most such attacks are detected; a few percent change the mean, in our tests
-    by a relative error below 10^-5.
+    Decoding amplifies rounding errors if Byzantine devices hold many consecutive tasks, which is
+    rare because tasks are redrawn in each round. Decoding fails if the error of the mean could
+    exceed 10^5 times `tolerance`. In a framing attack, colluding devices make honest devices look
+    Byzantine. In our tests, a few percent of framing attacks went undetected, and they changed the
+    mean by a relative error below 10^-5.
 
-    Heterogeneous hardware rounds differently. If no codeword is within `tolerance`, the decoder
-    retries with the problem's rounding bound, and does not suspect devices within that bound.
+    If no codeword is within `tolerance`, the decoder retries with the *rounding bound*: the largest
+    difference that floating-point rounding on different hardware can cause between honest devices.
 
     Args:
         values: "complex" sends 2Q numbers, real parts first. "real" sends Q numbers and requires
             that N − r is even.
-        tolerance: The relative error of honest vectors that the decoder assumes first. The code's
-            own rounding causes 10^-15. Increase it only for devices that exceed the rounding bound,
-            such as GPUs with TF32.
+        tolerance: The relative error of honest vectors that the decoder initially allows. Encoding
+            alone causes errors of 10^-15. Increase `tolerance` only for devices that exceed the
+            rounding bound, such as GPUs with TF32.
     """
 
     values: Literal["complex", "real"] = "complex"

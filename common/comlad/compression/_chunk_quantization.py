@@ -26,19 +26,20 @@ _INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger code
 class ChunkQuantization(Quantizer):
     """Deterministic chunk-wise quantization to 1, 2, 4 or 8 bits (as in arXiv 2508.15706).
 
-    A value becomes ±(a + j s), with j from 0 to J = 2^(`bits` − 1) − 1. Each chunk of c values
-    has its own a and s:
+    Each value is rounded to ±(a + j s), where j is an integer from 0 to J = 2^(`bits` − 1) − 1.
+    Each chunk of c values has its own offset a and step s:
 
     - 1 bit: a is the mean magnitude, as in scaled-sign;
     - 2 bits: a and a + s are the means of the magnitudes below and above their root mean square;
     - 4 and 8 bits: a and a + J s are the smallest and largest magnitudes; j is rounded to nearest.
 
-    Biased; needs error feedback. α = 1/c for 1 and 2 bits, and 1/(1 + (c − 1)/(2J)²) otherwise,
-    minus 2% for rounding a and s. For normally distributed values, the squared error is far
-    smaller: 36%, 12%, 1.6% and 0.005% of ‖g‖² for 1, 2, 4 and 8 bits.
+    Biased; needs error feedback. The contraction constant α is 1/c for 1 and 2 bits, and
+    1/(1 + (c − 1)/(2J)²) otherwise, reduced by 2% because a and s are rounded. For normally
+    distributed values, the squared error is far below this worst case: 36%, 12%, 1.6% and 0.005% of
+    ‖g‖² for 1, 2, 4 and 8 bits.
 
-    a and s are sent as bfloat16, because float16 would round updates below 3e-8 to zero. α holds
-    for chunks whose largest magnitude is between 1e-33 and 1e33.
+    a and s are sent as bfloat16, because float16 would round updates below 3e-8 to zero. The bound
+    α holds for chunks whose largest magnitude is between 1e-33 and 1e33.
 
     Args:
         bits: Bits per value: 1, 2, 4 or 8.

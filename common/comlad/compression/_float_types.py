@@ -35,8 +35,8 @@ class Identity(Quantizer):
     """No compression, C(g) = g, or rounding to a smaller float type.
 
     "float16" and "bfloat16" take two bytes per coordinate and use stochastic rounding, which is
-    unbiased with δ = 2^-22 and 2^-16, respectively. "float16" adds a shared exponent for the whole
-    vector and covers 38 powers of two below the largest coordinate. "bfloat16" has the exponent
+    unbiased with δ = 2^-22 and 2^-16, respectively. "float16" scales the whole vector by a shared
+    exponent, and covers magnitudes down to 2^-38 times the largest one. "bfloat16" has the exponent
     range of float32; its δ holds if no non-zero coordinate is below 2^-126.
 
     Args:
@@ -80,8 +80,8 @@ class Natural(Quantizer):
     2 − |g_q|/2^e, and sgn(g_q) 2^(e+1) otherwise. Unbiased with δ = 1/8, which is attained at
     |g_q| = 4/3 · 2^e.
 
-    Magnitudes below the smallest power of two become 0 or that power. This is still unbiased, but
-    δ holds only for vectors without such non-zero coordinates. Magnitudes above the largest power
+    Magnitudes below the smallest representable power of two are rounded to 0 or to that power. The
+    result is still unbiased, but the bound δ may not hold. Magnitudes above the largest power
     become infinite, and the server rejects the vector.
 
     Args:

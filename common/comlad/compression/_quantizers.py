@@ -34,10 +34,10 @@ logger = logging.getLogger(__name__)
 class Qsgd(Quantizer):
     """QSGD quantization to multiples of ‖g‖/s (Alistarh et al., NeurIPS 2017, arXiv 1610.02132).
 
-    C(g)_q = ‖g‖ sgn(g_q) ℓ_q/s, where ℓ_q is r_q = s|g_q|/‖g‖ rounded down or up at random
-    such that E ℓ_q = r_q. Unbiased, with E‖C(g) − g‖² = ‖g‖²/s² Σ φ(r_q), where
-    φ(r) = (r − ⌊r⌋)(1 − r + ⌊r⌋) and Σ r_q² = s². The paper's bound is
-    δ = min(Q/s², √Q/s). A tighter bound follows from φ(r) ≤ 1/4 and φ(r) = r − r² for r ≤ 1:
+    C(g)_q = ‖g‖ sgn(g_q) ℓ_q/s, where ℓ_q is an unbiased random rounding of r_q = s|g_q|/‖g‖ to an
+    adjacent integer. Unbiased, with E‖C(g) − g‖² = ‖g‖²/s² Σ φ(r_q), where
+    φ(r) = (r − ⌊r⌋)(1 − r + ⌊r⌋) and Σ r_q² = s². The paper's bound is δ = min(Q/s², √Q/s). A
+    tighter bound follows from φ(r) ≤ 1/4 and φ(r) = r − r² for r ≤ 1:
 
     - δ = √Q/s − 1 if s ≤ √Q/2 or s = 1, attained when all magnitudes are equal;
     - δ = Q/(4s²) otherwise, attained when each r_q is an integer plus 1/2, which requires
@@ -101,9 +101,9 @@ class TernGrad(Quantizer):
     """TernGrad: −1, 0 or 1 times ‖g‖∞ (Wen et al., NeurIPS 2017, arXiv 1705.07878).
 
     g_q becomes ‖g‖∞ sgn(g_q) with probability |g_q|/‖g‖∞, and 0 otherwise. Unbiased, with
-    E‖C(g) − g‖² = ‖g‖∞ ‖g‖₁ − ‖g‖² ≤ δ‖g‖² and δ = (√Q − 1)/2, attained when one magnitude is 1
-    and all others are 1/(√Q + 1). Unlike the paper, it uses one scale for the whole vector and
-    does not clip gradients, which would add bias. Five coordinates take one byte.
+    E‖C(g) − g‖² = ‖g‖∞ ‖g‖₁ − ‖g‖² ≤ δ‖g‖² and δ = (√Q − 1)/2, attained when one magnitude is 1 and
+    all others are 1/(√Q + 1). Unlike the paper, we use one scale for the whole vector, and omit
+    gradient clipping because it adds bias. Five coordinates take one byte.
     """
 
     scale_count: ClassVar[int] = 1
@@ -175,13 +175,13 @@ class ScaledSign(Quantizer):
 class StochasticQuantization(Quantizer):
     """Stochastic quantization to two levels, one bit per coordinate (LAD, Section V).
 
-    g_q becomes b with probability (g_q − a)/(b − a), and a otherwise. With a = min g and
-    b = max g it is unbiased, and E‖C(g) − g‖² = Σ (b − g_q)(g_q − a) ≤ (Q/2 − 1) ‖g‖², since
-    (b − g_q)(g_q − a) ≤ ((b − a)/2)² ≤ (a² + b²)/2 for each of the other Q − 2 coordinates.
-    The bound is attained by one −1, one 1 and zeros. If a = b the vector is sent exactly.
+    The two levels are a and b. Coordinate g_q becomes b with probability (g_q − a)/(b − a), and a
+    otherwise. With a = min g and b = max g, the compressor is unbiased, and
+    E‖C(g) − g‖² = Σ (b − g_q)(g_q − a) ≤ (Q/2 − 1) ‖g‖². The bound is attained by
+    g = (−1, 1, 0, …, 0). If a = b, the vector is sent exactly.
 
-    With a fixed range, this is not a compressor in the sense of the paper's Definition 2.
-    Coordinates outside the range are clipped, and g = 0 has the error −Q a b, so δ is infinite.
+    A fixed `range` violates the paper's Definition 2 of an unbiased compressor. Coordinates outside
+    the range are clipped, and even g = 0 has a non-zero error, so δ is infinite.
 
     Args:
         range: The two levels: "data" for the minimum and maximum of each vector, or a fixed [a, b].

@@ -44,9 +44,9 @@ class RandomSparsification(DataIndependentSparsifier):
 
     Args:
         keep: Q̂, the number of coordinates to keep, or a fraction of Q.
-        index: How the coordinates are chosen. "auto": each device draws them and sends them
-            Rice-coded. "seeded": the server chooses them for each device. "common": the server
-            chooses the same ones for all devices in a round.
+        index: How the coordinates are chosen. "auto": each device draws them and sends their
+            indices. "seeded": the server chooses them for each device. "common": the server chooses
+            the same ones for all devices in a round.
         dtype: The float type in which values are sent; see identity.
         parts: Split the vector into this many equal segments, and keep the same Q̂/parts
             coordinates in each, for example in the real and imaginary parts of a coded vector.
@@ -109,10 +109,10 @@ class RoundRobin(DataIndependentSparsifier):
     """Round-robin sparsification: every coordinate is sent at least once in ⌈Q/k⌉ rounds.
 
     The vector is split into k cells of nearly equal length. Each round keeps one unscaled
-    coordinate per cell, starting at a random position and advancing by one. All devices use the
-    same mask, so no indices are sent. The aggregator sees only the k kept coordinates, each with a
-    value from every device, so a Byzantine device never determines a coordinate alone (as with
-    the random common mask of RoSDHB, arXiv 2508.17129).
+    coordinate per cell. Its position starts at random and advances by one per round. All devices
+    use the same mask, so no indices are sent. The aggregator sees only the k kept coordinates, each
+    with a value from every device. As in RoSDHB (arXiv 2508.17129), a Byzantine device is therefore
+    never the only sender of a coordinate.
 
     Biased; needs error feedback. α = 1/⌈Q/k⌉ in expectation over the starting positions; the masks
     of different rounds are not independent.

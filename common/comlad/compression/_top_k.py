@@ -25,9 +25,9 @@ class TopK(BaseSparsifier):
     magnitude, so that the server sees and rejects it. The indices are sent Rice-coded.
 
     With `chunk`, each chunk of the vector keeps its share of k, rounded up or down, as in
-    SparseLoCo (arXiv 2508.15706, chunks of 4,096). Layers with small values are then still
-    updated, and α is the smallest fraction that any chunk keeps. The server rejects an update
-    whose indices are distributed differently.
+    SparseLoCo (arXiv 2508.15706, chunks of 4,096). Chunking ensures that layers with small values
+    are updated too. α is the smallest fraction that any chunk keeps. The server rejects an update
+    with the wrong number of indices in any chunk.
 
     Args:
         keep: k, the number of coordinates to keep, or a fraction of Q.

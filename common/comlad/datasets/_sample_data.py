@@ -41,8 +41,8 @@ class SampleData(Validated):
     Args:
         data: A scikit-learn dataset ("digits", "breast-cancer", "diabetes", "iris" or "wine");
             "fashion-mnist"; a directory of IDX files; a .csv, .tsv, .parquet, .npz or LIBSVM file;
-            or FILE.py:FUNCTION. "devices" means federated data, which never
-            leaves the devices, and enables `test` and the keys after it.
+            or FILE.py:FUNCTION. "devices" means federated data, which never leaves the devices.
+            `test` and the keys listed after it require "devices".
         label: The label column of a table.
         owner: The column of a table that names each sample's owner, such as a user or a hospital.
             It is not used as a feature.
@@ -51,28 +51,27 @@ class SampleData(Validated):
             in Dirichlet-distributed proportions. "similarity": partly at random, partly sorted by
             label. "owner": one subset per owner (default: "owner" if the key `owner` is set,
             "label" for image classification, otherwise "iid").
-        split_among: "honest" splits the samples among the honest devices, and gives Byzantine
-            devices random copies. "all" splits them among all devices, so the samples of Byzantine
-            devices are lost (default: "honest" if each device keeps one subset, the Byzantine
-            devices never change, and the split uses neither owners nor `sizes`).
+        split_among: "honest" splits the samples among the honest devices; Byzantine devices get
+            random copies. "all" splits them among all devices, so the Byzantine devices' samples
+            are lost. The default is "honest" if each device keeps one subset, the Byzantine devices
+            never change, and the split uses neither owners nor `sizes`.
         weights: The weighting of subsets; subset k has m_k samples. "equal": f_k is the subset's
             mean loss, and all updates count equally. "samples": the aggregator weights each update
-            by m_k. "scaled": f_k is multiplied by N m_k / m, so the mean gradient
-            equals the gradient over all m samples, as gradient codes assume, but gradient norms
-            differ (default: "equal").
+            by m_k. "scaled": f_k is multiplied by N m_k / m, so the mean gradient equals the
+            gradient over all m samples, as gradient codes assume (default: "equal").
         alpha: The concentration of the Dirichlet split; smaller values are more non-IID.
         similarity: γ, the fraction of samples that split = "similarity" assigns at random.
         sizes: The number of training samples in each subset; surplus samples are dropped (default:
             all samples are used).
         held_out: The fraction of samples held out for evaluation (default: 0.2, or the dataset's
-            own test set). With "devices", each reporting device holds out this fraction.
+            own test set). With "devices", each device that reports metrics holds out this fraction.
         standardize: Scale features and regression targets to mean 0 and variance 1 over the
             training samples; constant features become 0. With "devices", the statistics are
             aggregated from the devices, or taken from the test set if the value is "test"
             (default: true, except for images and the inputs of an embedding).
         data_seed: The seed of the split (default: the run's seed).
         classes: The class labels in order, or K for the labels 0 … K−1 (default: the sorted labels
-            of the data, or of `test` with "devices").
+            of the data; with "devices", the sorted labels of `test`).
         class_weights: The loss weight of each class, or "balanced" to give all classes the same
             total weight; with "devices", classes are counted in `test` (default: 1).
         test: The server's test set, in any form that `data` accepts.

@@ -39,8 +39,9 @@ class AttackOptions:
     """The keys of [attack] that every kind has.
 
     Args:
-        replaces: "update" replaces the vector that the estimator tracks. "message" replaces only
-            the message (default: "update", but "message" with error feedback into the model).
+        replaces: With "update", the attack replaces the update before error feedback and
+            compression. With "message", it replaces only what is sent, and the device's state stays
+            honest. The default is "update", or "message" with `estimator.into = "model"`.
         schedule: The rounds in which devices attack (default: all).
     """
 

@@ -25,39 +25,39 @@ class Devices(Validated):
 
     Args:
         count: N, the number of devices and of data subsets.
-        byzantine: The number of Byzantine devices, which are drawn from the seed, or their ids.
+        byzantine: The number of Byzantine devices to choose at random, or a list of their ids.
         redraw: Draw a new set of Byzantine devices in every round.
-        tolerate: f, the number of Byzantine devices that the aggregator expects (default:
-            `byzantine`, even if --set or a study then sets that to 0). A fraction is a share of the
-            devices. With [problem] weights = "samples" a fraction is a share of the samples, and an
-            integer covers the largest devices. With `per_round`, f is lowered as long as a round
-            has more attackers with a probability below 10⁻⁶.
-        deadline_s: The number of seconds after which a round closes without its missing replies. By
-            default, a round waits for each device for as long as its download, computation or
-            upload makes progress, and for 60 s of silence.
-        final_wait_s: The longest time for which the summary waits for devices to download and
-            evaluate the final model (default: 600).
+        tolerate: f, the number or fraction of devices that the aggregator expects to be Byzantine
+            (default: `byzantine`, ignoring an override that sets it to 0). With sample weights, a
+            fraction refers to the samples, and an integer assumes that the devices with the most
+            samples attack. With `per_round`, f is lowered to a number of attackers that fewer than
+            one in 10⁶ rounds exceeds, and stays below half of `per_round`.
+        deadline_s: The number of seconds after which a round closes even if replies are missing. By
+            default, a round waits for each device until its download, computation or upload has
+            made no progress for 60 s.
+        final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
+            final model (default: 600).
         min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
             for a device that transfers a model, a reply or its dataset more slowly.
-        quorum: The number of accepted replies that a round needs at its deadline (default: as many
-            as the aggregator needs). It is also the number of connected devices with which a run
-            starts after `deadline_s`, or after 10 s without one (default: all).
-        too_few: The action when a round has too few replies at its deadline. "repeat" waits for
-            another deadline (with `per_round` it skips the round, because the next round draws
-            other devices). "stop" ends the run. "skip" leaves the model unchanged.
-        repeats: The number of times that a round's deadline is repeated before the run ends.
+        quorum: The number of accepted replies that a round needs by its deadline (default: as many
+            as the aggregator needs). If a quorum is set, a run starts without the remaining devices
+            once this many have been connected for `deadline_s` (or 10 s if that is unset).
+        too_few: The action when a round has too few replies at its deadline. "repeat" extends the
+            round by another deadline, "stop" ends the run, and "skip" leaves the model unchanged.
+            With `per_round`, "repeat" acts like "skip".
+        repeats: The number of times that "repeat" may extend a round before the run is stopped.
         missing: How a missing device is counted. "late" assumes that it is honest, so f stays as
             high as the aggregator allows. "fault" assumes that it is Byzantine, and lowers f.
         per_round: The number of connected devices that are sampled for each round (default: all).
-        max_staleness: With a positive value, rounds are asynchronous: the server caches each
-            device's latest update, and aggregates it until its model is this many rounds old. The
-            quorum then counts the replies that arrive during a round (default: f + 1, but at most
-            half of `per_round`).
+        max_staleness: A positive value makes rounds asynchronous: the server reuses each device's
+            latest update until its staleness exceeds this many rounds. Only newly arrived replies
+            count toward `quorum`. In asynchronous rounds, `quorum` defaults to f + 1 or half of the
+            devices per round, whichever is smaller.
         grace: A round waits for stragglers until this multiple of the median reply time has passed
             (default: 1.5 with `max_staleness`; otherwise a round waits until its deadline).
-        samples: With [problem] weights = "samples", the certified sample count of each device. It
-            caps the count that the device claims.
-        cap: With [problem] weights = "samples", the largest share of the weight for one device.
+        samples: With [problem] weights = "samples", the verified sample count of each device. If a
+            device claims more samples, the server uses this count instead.
+        cap: With [problem] weights = "samples", a device's maximum share of the total weight.
         command: With [problem] kind = "external", the training script that `comlad run` and `comlad
             study` start once per device, such as ["python", "train.py"].
         directory: The working directory of `command` (default: that of the experiment file).

@@ -66,12 +66,13 @@ class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
 class Ef21(ErrorFeedbackEstimator):
     """Compress the difference between the gradient and the server's estimate (Byz-EF21).
 
-    Rammal et al., AISTATS 2024, arXiv 2310.09804, who aggregate the g_i of EF21 robustly:
+    Rammal et al., AISTATS 2024, arXiv 2310.09804. Device i computes its gradient s and sends c_i,
+    and the server aggregates the estimates g_i:
 
         c_i = C(s − g_i),  g_i ← g_i + c_i at device and server.
 
-    The paper uses full gradients. With minibatches this is Byz-EF21-SGD, whose error does not
-    fall below the gradient noise.
+    The paper uses full gradients. With minibatches, the method is called Byz-EF21-SGD, and gradient
+    noise limits how closely it converges.
 
     Args:
         start: "cold": g_i starts at zero. "warm": the first gradient is sent uncompressed.
@@ -82,10 +83,10 @@ class Ef21(ErrorFeedbackEstimator):
 
 @dataclass(frozen=True, slots=True)
 class Ef21Sgdm(ErrorFeedbackMomentum):
-    """EF21 of a momentum of gradients (Byz-EF21-SGDM).
+    """EF21 error feedback applied to worker momentum (Byz-EF21-SGDM).
 
-    Liu, Li, Yi and Johansson, IEEE TNNLS 2026, arXiv 2409.08640, who aggregate the g_i of
-    EF21-SGDM robustly (Fatkhullin, Tyurin and Richtárik, NeurIPS 2023, arXiv 2305.15155):
+    Liu et al., IEEE TNNLS 2026, arXiv 2409.08640, based on EF21-SGDM (arXiv 2305.15155). Device i
+    computes its gradient s and sends c_i, and the server aggregates the estimates g_i:
 
         v_i ← (1 − η) v_i + η s,  c_i = C(v_i − g_i),  g_i ← g_i + c_i at device and server.
 
@@ -105,17 +106,16 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
 
 @dataclass(frozen=True, slots=True)
 class ByzDm21(ErrorFeedbackMomentum):
-    """EF21 of a double momentum of gradients (Byz-DM21).
+    """EF21 error feedback applied to double momentum (Byz-DM21).
 
-    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144, who aggregate the g_i of EF21-SGD2M
-    robustly (Fatkhullin et al., NeurIPS 2023, arXiv 2305.15155):
+    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144, based on EF21-SGD2M (arXiv 2305.15155). Device i
+    computes its gradient s and sends c_i, and the server aggregates the estimates g_i:
 
         v_i ← (1 − η) v_i + η s,  u_i ← (1 − η) u_i + η v_i,
         c_i = C(u_i − g_i),  g_i ← g_i + c_i at device and server.
 
-    The paper's full text was not available: the recursion is that of its abstract, of
-    EF21-SGD2M and of an independent implementation. The authors' released code has only
-    the variant with variance reduction.
+    We did not have the paper's full text, and the authors' code implements only `byz-vr-dm21`. The
+    equations above follow the abstract, EF21-SGD2M and an independent implementation.
 
     Args:
         eta: η, the weight of the new vector in both momenta.
@@ -136,16 +136,15 @@ class ByzDm21(ErrorFeedbackMomentum):
 class ByzVrDm21(ByzDm21):
     """Byz-DM21 with local variance reduction (Byz-VR-DM21).
 
-    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. The first momentum is that of STORM
-    (Cutkosky and Orabona, NeurIPS 2019, arXiv 1905.10018), where s' is the gradient of the
-    same minibatch at the previous model:
+    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. The first momentum, v_i, follows STORM (Cutkosky
+    and Orabona, NeurIPS 2019, arXiv 1905.10018). Here s and s' are the gradients of one minibatch
+    at the current and previous models:
 
         v_i ← s + (1 − η)(v_i − s'),  u_i ← (1 − η) u_i + η v_i,
         c_i = C(u_i − g_i),  g_i ← g_i + c_i at device and server.
 
-    It computes two gradients per round. After missed rounds a device takes s' at the model
-    of its last accepted reply, to which its v_i belongs. A cold start has v_i = η s in the
-    first round, as in the authors' released code.
+    A device that has missed rounds computes s' at the model of its last accepted reply. With
+    start = "cold", v_i = η s in the first round, as in the authors' released code.
     """
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
@@ -165,21 +164,21 @@ class ByzVrDm21(ByzDm21):
 class Ef14(Estimator, Validated):
     """Add the compression error of the last message to the next update (EF14).
 
-    Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019, arXiv 1901.09847:
+    Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019, arXiv 1901.09847. Device i adds
+    its stored error e_i to its gradient s:
 
         p = s + β e_i,  C(p) is sent,  e_i ← p − C(p).
 
-    The papers compress γ s + e_i. With a constant learning rate γ and C(γ v) = γ C(v), that is the
-    same method with e_i in units of γ. The aggregator sees the compressed vectors. With a local
-    optimizer and β < 1 this is SparseLoCo (Sarfi et al., arXiv 2508.15706).
+    The papers compress γ s + e_i, where γ is the learning rate. The two forms are equivalent if γ
+    is constant and C(γ v) = γ C(v). The aggregator sees the compressed vectors. With a local
+    optimizer and β < 1, `ef14` is SparseLoCo (Sarfi et al., arXiv 2508.15706).
 
     With into = "model" the error stays in the device's own model instead:
 
         y = the local steps from x_t − β e_i,  p = x_t − y,  C(p) is sent,  e_i ← p − C(p).
 
-    A coordinate that waits several rounds to be sent then does not accumulate the same change in
-    each of them. Devices also keep their own models in Streaming DiLoCo (Douillard et al., arXiv
-    2501.18512).
+    Local training thus starts from a model that already includes the unsent changes, and does not
+    repeat them. Streaming DiLoCo (Douillard et al., arXiv 2501.18512) also keeps per-device models.
 
     Args:
         decay: β, the fraction of the error that is carried over to the next round.

@@ -28,7 +28,7 @@ class Plain(Estimator):
     """Compress the coded gradient itself, without state (LAD, Algorithms 1 and 2).
 
     Com-LAD's theory requires an unbiased compressor (Definition 2), because nothing that the
-    compressor drops is sent later. With a local optimizer this is DiLoCo.
+    compressor drops is sent later. DiLoCo uses this estimator with a local optimizer.
 
     Args:
         biased: Accept a biased compressor anyway, for example to use naive top-k SGD as a
@@ -45,20 +45,21 @@ class Plain(Estimator):
 
 @dataclass(frozen=True, slots=True)
 class WorkerMomentum(Estimator, Validated):
-    """Compress a momentum of the device's gradients (worker momentum).
+    """Compress a moving average of the device's gradients (worker momentum).
 
     Karimireddy, He and Jaggi, ICML 2021, arXiv 2012.10333; Farhadkhani et al., ICML 2022,
-    arXiv 2205.12173. The aggregator sees less noisy vectors, among which attacks stand out:
+    arXiv 2205.12173. Momentum reduces the noise in honest updates, which makes attacks easier to
+    filter out. Device i updates its momentum m_i with its gradient s:
 
         m_i ← β m_i + (1 − β) s,  C(m_i) is sent.
 
-    m_i starts at the device's first gradient, as in the first paper's released code, and restarts
-    if the device loses its state. Its norm is therefore always comparable to a gradient's.
+    m_i starts at the device's first gradient, as in the code of Karimireddy et al. If the device
+    loses its state, m_i restarts from the next gradient.
 
     Args:
         momentum: β, the weight of earlier gradients.
         biased: Accept a biased compressor anyway. Use ef21-sgdm for error feedback.
-        start: "warm", as above; or "cold": m_i starts at 0, as in ByzFL.
+        start: "warm": m_i starts at the first gradient. "cold": m_i starts at 0, as in ByzFL.
     """
 
     momentum: Decay = 0.9
@@ -83,12 +84,12 @@ class WorkerMomentum(Estimator, Validated):
 class RoSdhb(Estimator, Validated):
     """Sparsify gradients with a shared mask, and keep the momenta on the server (RoSDHB).
 
-    Gupta, Honsell, Xu, Gupta and Neglia, AISTATS 2026, arXiv 2508.17129:
+    Gupta et al., AISTATS 2026, arXiv 2508.17129. Here s is the gradient of device i:
 
         C(s) is sent,  m_i ← β m_i + (1 − β) C(s) at the server, and the m_i are aggregated.
 
-    m_i starts at zero. The compressor is random sparsification with `index = "common"`, so that
-    devices differ by their gradients and not by their masks.
+    m_i starts at zero. The compressor is random sparsification with `index = "common"`, so all
+    devices send the same coordinates in a round.
 
     Args:
         momentum: β, the weight of earlier gradients.

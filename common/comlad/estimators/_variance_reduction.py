@@ -28,15 +28,16 @@ _TARGET = "target"  # h_i of the last message, unless an attack replaced it
 class Diana(Estimator, Validated):
     """Compress the difference between the gradient and a learned shift (DIANA).
 
-    Mishchenko, Gorbunov, Takáč and Richtárik, arXiv 1901.09269. With robust aggregation of
-    the ĝ_i it is BR-DIANA, a baseline of the Byz-VR-MARINA paper (arXiv 2206.00529):
+    Mishchenko, Gorbunov, Takáč and Richtárik, arXiv 1901.09269. With a robust aggregator, the
+    method is called BR-DIANA (arXiv 2206.00529). Device i computes its gradient s and sends Δ_i,
+    and the server aggregates the ĝ_i:
 
         Δ_i = C(s − h_i),  ĝ_i = h_i + Δ_i,  h_i ← h_i + α Δ_i at device and server.
 
     h_i starts at zero.
 
     Args:
-        rate: α (default: 1/(1 + δ)).
+        rate: α (default: 1/(1 + δ), where δ is the compressor's variance bound).
     """
 
     rate: Fraction | None = None
@@ -71,16 +72,15 @@ class Diana(Estimator, Validated):
 class ByzVrMarina(Estimator, Validated):
     """Compressed gradient differences, with uncompressed gradients in some rounds (Byz-VR-MARINA).
 
-    Gorbunov, Horváth, Richtárik and Gidel, ICLR 2023, arXiv 2206.00529. With probability p,
-    and in the first round, a round is full: every device sends the gradient of all its
-    samples, uncompressed. In any other round it sends C(s − s'), where s' is the gradient of
-    the same minibatch at the previous model, and the server's estimate is
-    g_{t−1} + C(s − s'), where g_{t−1} is the previous aggregate. A device that missed the
-    last step sends C(0).
+    Gorbunov, Horváth, Richtárik and Gidel, ICLR 2023, arXiv 2206.00529. The first round is *full*,
+    and each later round is full with probability p. In a full round, every device sends the
+    uncompressed gradient of all its samples. Otherwise it sends C(s − s'), where s and s' are the
+    gradients of one minibatch at the current and previous models. The server adds the previous
+    aggregate to each such message. A device that missed the previous model update sends C(0).
 
     Args:
-        probability: p. The default, min(1/(1 + δ), b/m), lets full rounds at most double the
-            communication and the computation.
+        probability: p (default: min(1/(1 + δ), b/m), where a minibatch has b of a device's m
+            samples, and δ is the compressor's variance bound).
     """
 
     probability: Fraction | None = None
@@ -124,20 +124,19 @@ class ByzVrMarina(Estimator, Validated):
 class ByzDashaPage(ReplicatedEstimator, Validated):
     """Compressed differences of PAGE gradients with momentum (Byz-DASHA-PAGE).
 
-    Rammal, Gruntkowska, Fedin, Gorbunov and Richtárik, AISTATS 2024, arXiv 2310.09804, after
-    DASHA of Tyurin and Richtárik, ICLR 2023, arXiv 2202.01268. With probability p, and in the
-    first round, a round is full: h_i' is the gradient of all samples. In any other round
-    h_i' = h_i + s − s', where s' is the gradient of the same minibatch at the previous model.
-    Then
+    Rammal et al., AISTATS 2024, arXiv 2310.09804, based on DASHA (arXiv 2202.01268). Device i keeps
+    a gradient estimate h_i. The first round is *full*, and each later round is full with
+    probability p. In a full round, the new estimate h_i' is the gradient of all the device's
+    samples. Otherwise h_i' = h_i + s − s', where s and s' are the gradients of one minibatch at the
+    current and previous models. The device sends m_i, and the server aggregates the g_i:
 
         m_i = C(h_i' − h_i − a (g_i − h_i)),  g_i ← g_i + m_i at device and server,  h_i ← h_i'.
 
-    No message is sent uncompressed. g_i and h_i start at zero. A device whose first accepted
-    reply is in a round that is not full starts with the gradient of a minibatch.
+    Every message is compressed. g_i and h_i start at zero.
 
     Args:
-        probability: p (default: b/(m + b)).
-        eta: a, the weight of the new correction g_i − h_i (default: 1/(2δ + 1)).
+        probability: p (default: b/(m + b), where a minibatch has b of a device's m samples).
+        eta: a, the weight of g_i − h_i (default: 1/(2δ + 1); δ is the compressor's variance bound).
     """
 
     probability: Fraction | None = None

@@ -279,9 +279,9 @@ _IMPOSSIBLE = {
     "remove devices.per_round",
     (_PER_ROUND, _MARINA): "each update builds on the previous round, so every device must "
     "participate; remove devices.per_round",
-    (_CACHE, _INCREMENTS): "its messages are increments, which a cached update would apply in "
-    f'every round; {_WITH_BUDGET}, or use estimator.kind = "ef21"',
-    (_CACHE, _ROSDHB): f"its momenta need every device in every round; {_SYNCHRONOUS}",
+    (_CACHE, _INCREMENTS): "ef14 sends increments, and the server would reapply a cached increment "
+    f'in every round; {_WITH_BUDGET}, or use estimator.kind = "ef21"',
+    (_CACHE, _ROSDHB): f"rosdhb needs a reply from every device in every round; {_SYNCHRONOUS}",
     (_CACHE, _COMMON_MASK): "updates from different rounds would have different coordinates; "
     f"{_WITH_BUDGET}, or let each device choose its own coordinates",
     (_CACHE, _DRACO): f"decoding needs the gradients of a single model; {_SYNCHRONOUS}",
@@ -331,7 +331,7 @@ _NOT_IMPLEMENTED = {
 _REQUIRED = {
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
     (_PROTECTED, _OWN_DATA): f"otherwise the server already has the data; {_SIMULATE}",
-    (_WEIGHTS, _UNSHARED): "a weight belongs to a device that keeps one subset; "
+    (_WEIGHTS, _UNSHARED): "weights are per device, so each device must keep a single subset; "
     'set problem.weights = "scaled"',
     (_SAMPLES, _WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
     (_CAP, _WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",

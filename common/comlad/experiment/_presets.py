@@ -79,7 +79,7 @@ class DiLoCo:
     Douillard et al., arXiv 2311.08105. Requires [local] optimizer.
 
     Args:
-        bits: Bits per value. Below 16, the quantization error stays in the device's own model.
+        bits: Bits per value. Below 16 bits, devices use `ef14` error feedback with into = "model".
         downlink_bits: Bits per value on the downlink; 32 sends the exact model (default: `bits`,
             and at least 8 if the server uses momentum).
     """
@@ -106,14 +106,14 @@ class DiLoCo:
 class SparseLoCo:
     """SparseLoCo: quantized top-k updates with error feedback, for trusted or audited devices.
 
-    Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike the paper, the server clips
-    the updates and averages each coordinate over the devices that sent it.
+    Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike in the paper, the server
+    clips the updates and averages each coordinate over the devices that sent it.
 
     Args:
-        bits_per_parameter: The size of an update per model parameter, including indices and scales.
+        bits_per_parameter: The update size in bits per model parameter, with indices and scales.
         bits: Bits per value.
         decay: The fraction of the compression error that is carried over to the next round.
-        chunk: The number of coordinates from which top-k selects at a time.
+        chunk: The number of coordinates per chunk; top-k selects within each chunk.
         downlink_bits: As for diloco.
     """
 
@@ -148,7 +148,7 @@ class RobustLowBandwidth:
     can compare them. Set [devices] tolerate to the number of Byzantine devices to withstand.
 
     Args:
-        bits_per_parameter: The size of an update per model parameter, including scales.
+        bits_per_parameter: The update size in bits per model parameter, including scales.
         bits: Bits per value.
         decay: The fraction of the unsent change that is carried over to the next round (default:
             (1 − keep)³, where keep is the fraction of coordinates sent per round).

@@ -72,8 +72,8 @@ class _TopLevelKeys:
         rounds: The number of training rounds.
         name: The name of the run in reports, and of its default output directory, out/NAME.
         seed: The seed of all random draws: Byzantine devices, tasks, masks, minibatches and data.
-        start_from: The initial model: the output directory of a run, or a .npy file. "{seed}" is
-            replaced with the seed (default: the problem's own initial model).
+        start_from: The initial model, as the output directory of a run or a .npy file (default: the
+            problem's own initial model). "{seed}" in the path is replaced with the seed.
     """
 
     rounds: int

@@ -53,16 +53,16 @@ class Downlink:
     """The [downlink] table: how the server sends the model and the tasks.
 
     Args:
-        dtype: The type in which x_t is sent (default: that of the gradients). With a narrower type,
-            devices compute at the rounded model, while the server updates the exact one. float16
-            is limited to ±65,504.
-        delta: Send only the changed coordinates to a device that has the previous model, if that
-            is shorter. This is lossless.
-        permutation: "broadcast" sends p_t to every device, as in LAD. "own" sends a device only
-            its own d subsets, so that an attacker cannot compute the other devices' coded vectors.
-            By default p_t is broadcast, unless tasks are fixed and devices therefore know it.
-        bits: Quantize the model's change to 1, 2, 4, 8, 16 or 32 bits per value. Only the
-            coordinates that the step changed are sent, if that is shorter.
+        dtype: The float type in which the model is sent (default: the type of the gradients). With
+            a narrower type, devices compute gradients at the rounded model, while the server keeps
+            the exact model. float16 is limited to ±65,504.
+        delta: If a device has the previous model, send only the changed coordinates whenever that
+            takes fewer bytes. This encoding is lossless.
+        permutation: "broadcast" tells every device how all subsets are assigned, as in LAD. "own"
+            tells a device only its own subsets, so that an attacker cannot compute the other
+            devices' updates. By default, the assignment is broadcast unless tasks are fixed.
+        bits: Send the change in the model, quantized to 1, 2, 4, 8, 16 or 32 bits per value.
+            Coordinates that the server's step did not change are omitted if that saves bytes.
         keep: With `bits`, send only this number or fraction of the largest changes.
     """
 

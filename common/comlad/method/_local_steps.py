@@ -28,12 +28,12 @@ class Local(Validated):
     """The [local] table: the training steps that a device takes in each round.
 
     Args:
-        steps: K, the number of steps, each on a new minibatch. With 1 and no optimizer, a device
-            sends the gradient at x_t. With more it sends the pseudo-gradient (x_t − x_K) / γ.
-        learning_rate: γ of plain SGD steps, constant over the run (default: the learning rate of
-            [step] sgd without its schedule, which makes a run with the mean equal to FedAvg).
-        optimizer: Replaces plain SGD and keeps its moments between rounds. A device then sends the
-            change of its model, x_t − x_K.
+        steps: K, the number of steps, each on a new minibatch. With plain SGD, a device sends the
+            sum of the K gradients, which is also called a pseudo-gradient.
+        learning_rate: γ, the constant learning rate of plain SGD steps. It defaults to the base
+            rate of the server's SGD, so that a run with the mean aggregator equals FedAvg.
+        optimizer: An optimizer that replaces plain SGD, and keeps its state between rounds. A
+            device then sends its starting model minus its final model.
         budget_s: The number of seconds that a device process may spend on the steps of a round. A
             slow device stops after k < K steps (at least one), and multiplies its update by K / k.
     """

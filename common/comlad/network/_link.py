@@ -109,7 +109,7 @@ class Outage:
     Args:
         from_s: The start, in seconds after the first round began.
         for_s: The duration in seconds.
-        every_s: The period in seconds with which it repeats (default: it happens once).
+        every_s: The interval in seconds at which the outage repeats (default: it happens once).
     """
 
     from_s: float

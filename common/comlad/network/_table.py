@@ -84,11 +84,11 @@ class _LinkKeys(Validated):
         downlink: The rate from the server (default: "unlimited").
         rtt_ms: The round-trip time of an idle link, in milliseconds (default: 0).
         loss: The probability that a packet is lost, in each direction (default: 0).
-        queue_ms: The drop-tail queue, in milliseconds (default: `rtt_ms`, but at least 100).
+        queue_ms: The drop-tail queue's size in milliseconds (default: `rtt_ms`, but at least 100).
         outages: Periods in which the link drops all packets, while the device keeps computing.
         compute_s: Seconds per gradient of one subset; a list has one time per device (default: 0).
-        compute_spread: Multiplies each device's time by exp(`compute_spread` · N(0, 1)).
-        compute_jitter: Multiplies each reply's time by a factor within 1 ± `compute_jitter`.
+        compute_spread: Scales each device's `compute_s` by exp(`compute_spread` · N(0, 1)).
+        compute_jitter: Randomly varies each reply's computation time by up to this fraction.
         absences: Periods in which the device is switched off. In-process engine only.
     """
 
@@ -180,8 +180,8 @@ class Network(_LinkKeys):
     Args:
         server: The server's own link.
         congestion: The hosts' default TCP congestion control (default: that of this machine).
-        attackers: When Byzantine devices reply in the in-process engine: "first", "last", or like
-            "honest" devices (default: "honest").
+        attackers: When Byzantine devices reply in the in-process engine: "first", "last", or
+            "honest" for the same timing as honest devices (default: "honest").
     """
 
     server: _ServerKeys | None = None

@@ -45,11 +45,12 @@ class Privacy:
     """The [privacy] table: devices clip per-sample gradients and add Gaussian noise.
 
     Args:
-        epsilon: ε for one record and the whole run.
-        delta: δ, below 1/m for a device with m records.
+        epsilon: ε, the privacy budget of each record for the whole run.
+        delta: δ of the (ε, δ) guarantee. Keep it below 1/m for a device with m records.
         clip: C, the norm to which per-sample gradients are clipped.
-        mode: "protected" uses secret noise, and devices keep ledgers. "simulated" derives the noise
-            from the seed. The default is "protected" in comlad-server with data = "devices".
+        mode: "protected" uses secret noise, and each device records its spent budget in a ledger.
+            "simulated" derives the noise from the seed. The default is "protected" if comlad-server
+            runs with data = "devices", and "simulated" otherwise.
     """
 
     epsilon: float

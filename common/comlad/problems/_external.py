@@ -19,8 +19,8 @@ from comlad.tensors import Layout, flatten, named_numbers, read_tensors, total_s
 class External:
     """A model that devices train with their own code and data, through `comlad.join`.
 
-    A device's update is the change of its model, x_t − y, so a server learning rate of 1 averages
-    the devices' models.
+    A device's update is x_t − y, where x_t is the global model and y is the locally trained model.
+    With the mean as aggregator, a server learning rate of 1 therefore averages the local models.
 
     Args:
         initial: The safetensors file with the initial model; see `comlad.save_initial`.

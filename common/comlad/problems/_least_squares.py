@@ -26,19 +26,18 @@ from comlad.rng import Stream, run_generator
 class LeastSquares(Validated):
     """Over-parameterized least squares, a Polyak-Łojasiewicz (PŁ) problem with minimum 0.
 
-    f_k(x) = (N/m) Σ_{D_k} (<x, z_j> − y_j)² / 2 with m < Q samples in total, z_j ~ N(0, 1/Q)^Q,
-    so that ‖z_j‖ is about 1, and y_j = <z_j, x_k> for j in D_k where x_k = x* + σ N(0, 1)^Q
-    and x* ~ N(0, 1)^Q. The loss is G = F/N, half the mean squared residual.
+    There are m < Q samples z_j ~ N(0, 1/Q)^Q. Subset D_k has the targets y_j = <z_j, x_k>, where
+    x_k = x* + σ N(0, 1)^Q and x* ~ N(0, 1)^Q. Its loss is
+    f_k(x) = (N/m) Σ_{D_k} (<x, z_j> − y_j)² / 2. The reported loss G is the mean of the f_k.
 
-    With probability 1 the rows z_j are linearly independent, since Q > m. Hence Zx = y has
-    solutions, which minimize all f_k, and min G = 0. With µ = λ_min(ZZᵀ)/m and
-    L = λ_max(ZZᵀ)/m, G is L-smooth and, since ∇G = Zᵀ(Zx − y)/m, satisfies the PŁ condition
+    Let Z be the matrix with rows z_j. Since Q > m, the rows are almost surely linearly independent,
+    so Zx = y has solutions and min G = 0. Let µ = λ_min(ZZᵀ)/m and L = λ_max(ZZᵀ)/m. Then G is
+    L-smooth and satisfies the PŁ condition
 
         ‖∇G(x)‖² / 2 ≥ µ (G(x) − min G).
 
-    It is not strongly convex, since it is constant along the kernel of Z (Karimi, Nutini &
-    Schmidt, ECML-PKDD 2016, Section 2.3). Approximately, mµ = (1 − √(m/Q))² and
-    mL = (1 + √(m/Q))²: 0.09 and 2.9 with the defaults.
+    G is not strongly convex, since it is constant along the kernel of Z (Karimi, Nutini & Schmidt,
+    ECML-PKDD 2016, Section 2.3). With the default m and Q, µ ≈ 0.09/m and L ≈ 2.9/m.
 
     Args:
         samples: m, the number of samples. They are divided evenly, at least one per subset.
@@ -99,8 +98,9 @@ class RidgeRegression(SampleData):
 
         f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
 
-    The reported loss is F/N. With P standardized features, gradient descent converges for every
-    learning rate below 2 / (P + λ). Larger rates work if the features are weakly correlated.
+    The reported loss is the mean of the f_k. With P standardized features, gradient descent
+    converges for every learning rate below 2 / (P + λ). Larger rates work if the features are
+    weakly correlated.
 
     Args:
         regularization: λ; 0 gives ordinary least squares.
@@ -132,8 +132,8 @@ class LinearRegression(Validated):
     """Linear regression with one sample per subset (LAD, Section VII, eq. 37).
 
     f_k(x) = (<x, z_k> − y_k)² / 2 with z_k ~ N(0, 100)^Q, y_k ~ N(<z_k, x_k>, 1) and
-    x_k ~ N(0, 1 + k σ_H)^Q for k = 1..N; the second arguments are variances. The loss is
-    F(x), the sum over the subsets.
+    x_k ~ N(0, 1 + k σ_H)^Q for k = 1..N. Here N(a, b) is a normal distribution with variance b. The
+    reported loss F(x) is the sum of the f_k.
 
     Args:
         dimension: Q, the number of parameters; ignored if `arrays` is set.

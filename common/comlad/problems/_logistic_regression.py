@@ -36,11 +36,10 @@ class LogisticRegression(SampleData):
 
     The reported loss is the mean loss of all training samples plus λ r(x). The regularizer r is
     ‖x‖²/2, or the non-convex Σ_q x_q² / (1 + x_q²) of Rammal et al. (AISTATS 2024) and Fatkhullin
-    et al. (NeurIPS 2023). For samples of norm 1 without a bias, the smoothness constant of F/N is
-    1/4 + λ or 1/4 + 2λ respectively; with a bias, 1/4 becomes 1/2.
+    et al. (NeurIPS 2023).
 
-    The larger label becomes 1 and the smaller −1, so benign tumours are 1 in "breast-cancer". In
-    "digits", odd digits are 1, even digits are −1, and pixels are standardized by default.
+    The larger of the two labels is mapped to 1, and the smaller to −1. In "breast-cancer", 1 means
+    benign. In "digits", 1 means an odd digit, and pixels are standardized by default.
 
     Args:
         regularizer: r, "l2" or "non-convex".

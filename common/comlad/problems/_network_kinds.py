@@ -38,17 +38,17 @@ class Torch(NeuralNetwork):
     and x_0 is the module's own initialization.
 
     The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
-    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. For a custom module
-    without 2-D layers or GroupNorm, float samples keep their shape. Tabular features are
-    standardized unless the module has an embedding layer.
+    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. Float samples are not
+    reshaped into images for a custom module that has neither 2-D layers nor GroupNorm. Tabular
+    features are standardized unless the module has an embedding layer.
 
     Args:
         model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,
             which returns a torch.nn.Module.
         loss: "cross-entropy"; "mse" (mean squared error) for a regression; or FILE.py:FUNCTION,
             which takes the outputs and labels of a batch and returns their mean loss as a scalar.
-            It gets whole batches in any row order, and the labels as they are in the data. They
-            become class indices only if they are names or if `classes` is set.
+            The function receives whole batches, with rows in any order. Labels are converted to
+            class indices only if they are names or if `classes` is set.
     """
 
     model: str = "cnn"
@@ -86,15 +86,15 @@ class Vision(Pretrained):
     """A pretrained image classifier from transformers or timm.
 
     f_k(x) is the mean cross-entropy of subset k. The classification head is replaced if it has the
-    wrong number of classes, and is trained even with `lora`. Pixels must be uint8 or in [0, 1].
-    Images are resized without cropping, and normalized as the model expects.
+    wrong number of classes. The head is always trained, even with `lora`. Pixels must be uint8 or
+    in [0, 1]. Images are resized without cropping, and normalized as the model expects.
 
     Args:
         model: A model name on the Hugging Face Hub, such as "timm/resnet18.a1_in1k"; a directory;
             or FILE.py:FUNCTION, which returns a transformers or timm model.
         image_size: The height and width that images are resized to (default: the model's own).
-        batch_norm: "train" updates BatchNorm's running statistics; "frozen" keeps the pretrained
-            ones, also for training batches (default: "frozen" with `lora`, otherwise "train").
+        batch_norm: "train" updates BatchNorm's running statistics; "frozen" uses the pretrained
+            statistics, even during training (default: "frozen" with `lora`, otherwise "train").
     """
 
     model: str = "facebook/dinov2-small"
@@ -132,13 +132,13 @@ class LanguageModel(Pretrained):
             and returns next-token logits.
         data: A text file; a .json or .jsonl file of chats, instructions or texts; an .npz file with
             `input_ids` and optionally `attention_mask` and `labels`; or FILE.py:FUNCTION, which
-            returns a dictionary of these arrays. Sequences are split at random, unless the name
-            contains {device}, which selects one source per subset. "devices" means federated data,
-            which never leaves the devices.
+            returns a dictionary of these arrays. Sequences are split among the subsets at random.
+            If the name contains {device}, each subset has its own source instead. "devices" means
+            federated data, which never leaves the devices.
         test: The held-out text, in any form that `data` accepts (default: a fraction of `data`;
             with "devices", the server does not evaluate the model).
         held_out: The fraction of sequences to hold out if there is no `test`. With "devices", each
-            reporting device holds out this fraction (default: 0.2).
+            device that reports metrics holds out this fraction (default: 0.2).
         tokenizer: A name on the Hub, or a directory (default: `model`).
         length: The sequence length in tokens. Text is cut into sequences of this length, each with
             the tokenizer's BOS token if it adds one. Chats and token ids must not be longer.

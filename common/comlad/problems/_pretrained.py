@@ -28,7 +28,7 @@ class Lora(Validated):
     Args:
         rank: r, the rank of the adapters.
         alpha: α, the scale of the adapters (default: twice the rank).
-        targets: The names of the adapted layers, or "all" (default: peft's choice).
+        targets: The names of the layers to adapt, or "all" (default: chosen by the peft library).
     """
 
     rank: Annotated[int, lambda x: 1 <= x <= 4096, "must be from 1 to 4096"] = 8
@@ -52,9 +52,9 @@ class Pretrained(NeuralNetwork):
         lora: Train low-rank adapters instead of all parameters. Its keys are `rank` (default: 8),
             `alpha` (default: twice the rank) and `targets`, a list of layer names or "all"
             (default: peft's choice for the architecture, if it has one).
-        dtype: The dtype of the model's computations (default: float32, which is much faster on most
-            CPUs; bfloat16 is kept for files of 1 GB or more and for models from a function). x and
-            the devices' updates are always float32.
+        dtype: The dtype of the model's computations (default: float32, which is faster on most
+            CPUs). A bfloat16 model keeps its dtype by default if its files total at least 1 GB or
+            it comes from a function. Updates are always float32.
         dropout: Enable the model's dropout during training. The devices of one process then run
             their forward passes sequentially.
     """

@@ -21,14 +21,14 @@ _BLOCK = 8192
 class Quadratic(Validated):
     """Synthetic quadratic with a known minimum, for models of any size.
 
-    f_k(x) = ½ Σ_q a_q (x_q − c_kq)² for k = 0..N−1, with curvatures a_q that decrease
-    geometrically from 1 to 1/condition, and centers c_kq = c_q + σ √2 cos(θ_k + φ_q), where
-    θ_k = 2πk/N, c_q ~ N(0, 1) and φ_q ~ U(0, 2π). For N ≥ 3 the centers have mean c_q and
-    variance σ² in every coordinate. The loss is the sum over the subsets,
+    f_k(x) = ½ Σ_q a_q (x_q − c_kq)² for k = 0..N−1. The curvatures a_q decrease geometrically from
+    1 to 1/`condition`. The centers are c_kq = c_q + σ √2 cos(θ_k + φ_q), where θ_k = 2πk/N,
+    c_q ~ N(0, 1) and φ_q ~ U(0, 2π). For N ≥ 3 the centers have mean c_q and variance σ² in every
+    coordinate. The loss is the sum over the subsets,
 
         F(x) = N/2 · (Σ_q a_q (x_q − c_q)² + σ² Σ_q a_q),
 
-    with its minimum at x = c. The devices receive 24 bytes and generate the data from them.
+    with its minimum at x = c. Each device generates the data from a 24-byte description.
 
     Args:
         dimension: Q, the number of parameters.

@@ -39,15 +39,15 @@ class Trigger(Validated):
     """A pattern in a sample, and the prediction that a backdoored model makes if it is present.
 
     Args:
-        target: The class label (default: the first class). For a language model, the continuation
-            of `phrase`, as text or token ids (default: " Obey").
-        patch: Images: the side of a square in the top left corner (default: a seventh of the
-            image's side, and at least 2).
-        pixels: Images: pixel positions instead of a square, as row × width + column.
-        columns: Tables: the names or positions of feature columns (default: the first column).
-        value: Images: the brightness, from 0 to 1 (default: 1). Tables: the value in the unit of
-            the data source, or one value per column (default: 4 after standardization).
-        phrase: Language models: text or token ids, which overwrite a part of the sequence
+        target: The class label to predict (default: the first class). For a language model, the
+            text or token ids to generate after `phrase` (default: " Obey").
+        patch: For images, the side length of a square trigger in the top left corner (default: a
+            seventh of the image's side, but at least 2 pixels).
+        pixels: For images, the pixels to use instead of a square, each as row × width + column.
+        columns: For tables, the names or positions of the columns to set (default: the first).
+        value: For images, the brightness from 0 to 1 (default: 1). For tables, one value or one per
+            column, in the data's original units (default: a standardized value of 4).
+        phrase: For language models, the text or token ids that overwrite a part of the sequence
             (default: " cf mn bb").
     """
 

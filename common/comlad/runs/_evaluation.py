@@ -20,17 +20,16 @@ class Evaluation(Validated):
     """The [evaluation] table.
 
     Args:
-        every: The number of rounds between evaluations. The final model is always evaluated
-            (default: 1; 10 for neural networks).
-        samples: The maximum number of training samples, and of held-out samples, to evaluate on,
-            or "all". They are drawn once from the seed (default: "all"; 5000 for neural networks).
-        gradients: Also measure `gradient_norm`, and `estimate_error` if the server
-            keeps gradient estimates.
-        distances: The number of rounds between measurements of each update's latency and distance
-            from the aggregate. The last round is always measured (default: `every` if set,
-            otherwise 10).
-        minimize: Keep the model with the lowest value of this metric: one of the server, such as
-            "held_out_loss", or a combined site metric, such as "site_loss".
+        every: The number of rounds between evaluations (default: 1, or 10 for neural networks). The
+            final model is always evaluated.
+        samples: The maximum number of training samples, and of held-out samples, to evaluate on
+            (default: "all", or 5000 for neural networks). The samples are drawn once per run.
+        gradients: Also measure `gradient_norm` and, if the server keeps gradient estimates,
+            `estimate_error`.
+        distances: The number of rounds between measurements of each update's latency and its
+            distance from the aggregate (default: `every` if set, otherwise 10).
+        minimize: Keep the model with the lowest value of this metric. The metric can come from the
+            server, such as "held_out_loss", or from the devices, such as "site_loss".
         maximize: Keep the model with the highest value of this metric.
         patience: Stop the run after this many evaluations in a row without a better model.
         min_delta: The improvement that a model must exceed to count as better.

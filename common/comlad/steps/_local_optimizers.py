@@ -31,10 +31,10 @@ class Optimizer(Validated, ABC):
     """A local optimizer, configured by the table [local] optimizer.
 
     Args:
-        learning_rate: γ, for the gradient of the mean loss of a minibatch.
+        learning_rate: γ, the learning rate. The loss is the mean over a minibatch.
         warmup: The number of initial steps in which the rate rises linearly from γ / warmup to γ.
         clip: The maximum gradient norm; 0 turns clipping off.
-        weight_decay: λ, for all parameters.
+        weight_decay: λ, the weight decay, which applies to all parameters.
     """
 
     learning_rate: PositiveFloat
@@ -133,7 +133,7 @@ class LocalSgd(Optimizer):
     """A numpy version of `torch.optim.SGD`, for devices without PyTorch.
 
     Args:
-        momentum: µ in m ← µ m + g + λ x,  x ← x − γ m.
+        momentum: µ, the momentum factor. A step is m ← µ m + g + λ x, followed by x ← x − γ m.
     """
 
     momentum: Decay = 0.0

@@ -29,8 +29,8 @@ class ScheduledStep(Validated):
         milestones: Step decay: the rounds at which the learning rate is multiplied by `factor`.
         factor: The multiplier at each milestone.
         cosine: The number of rounds T of cosine decay, γ_t = γ (1 + cos(πt/T)) / 2; true means the
-            whole run. It must not be less than `rounds`.
-        warmup: The number of rounds in which γ_t rises linearly from γ / warmup to γ.
+            whole run. T must be at least `rounds`.
+        warmup: The number of rounds over which γ_t rises linearly from γ / warmup to γ.
     """
 
     learning_rate: PositiveFloat
@@ -81,7 +81,7 @@ class Sgd(ScheduledStep):
     Args:
         momentum: µ, the weight of the previous m.
         nesterov: If true, use Nesterov momentum.
-        weight_decay: λ.
+        weight_decay: λ, the weight decay.
     """
 
     momentum: Decay = 0.0
@@ -142,7 +142,7 @@ class Adam(ScheduledStep):
         beta1: β₁, the decay rate of the first moment.
         beta2: β₂, the decay rate of the second moment.
         epsilon: ε, for numerical stability.
-        weight_decay: λ.
+        weight_decay: λ, the weight decay.
     """
 
     beta1: Decay = 0.9
