@@ -10,12 +10,11 @@ from comlad.experiment import CONFLICTS
 _HEAD = """\
 # Feature compatibility
 
-comlad's features can be combined freely, with the exceptions on this page. An experiment that
-contains one of them is refused before it starts, with the reason and the fix shown here.
-Combinations that work but [train poorly](../concepts/compression.md#presets) only get a
-warning.
+comlad's features can be combined freely, except as listed on this page. comlad refuses to start an
+experiment that breaks one of these rules, and prints the reason and the fix shown here.
+Combinations that work but [train poorly](../concepts/compression.md#presets) only get a warning.
 
-This page is generated from the table that comlad checks, by `python docs/site/compatibility.py`.
+`python docs/site/compatibility.py` generates this page from the rules in comlad's code.
 """
 _TAIL = """\
 ## Checks that depend on the component or the data
@@ -23,14 +22,14 @@ _TAIL = """\
 - **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
   An estimator with error feedback requires a contractive one.
   See [Compression](../concepts/compression.md).
-- **Sample weights and aggregator.** Bulyan, SMEA, exact MDA and bucketing count whole devices, so
-  they do not support [weights](../guides/federated-data.md#weight-sites-by-sample-count).
-- **`draco-cyclic` and compressor.** Decoding requires a compressor that is linear in float64.
-- **Audits and rounding.** [Audits](../guides/audits.md) refuse a host that rounds differently
-  from the server if an attack could hide in that difference.
+- **Sample weights and aggregator.** `bulyan`, `smea`, exact `mda` and `bucketing` do not support
+  [sample weights](../guides/federated-data.md#weight-sites-by-sample-count).
+- **`draco-cyclic` and compressor.** Decoding requires a linear compressor with float64 output.
+- **Audits and rounding.** [Audits](../guides/audits.md) refuse a host whose floating-point results
+  differ from the server's, if tolerating the difference could hide an attack.
 - **Privacy and statistics.** With [privacy](../guides/differential-privacy.md), devices report
-  neither metrics nor feature scales. A protected run requires `comlad-server` and
-  `comlad-device --ledger`.
+  neither metrics nor the statistics used to standardize features. `mode = "protected"` requires
+  `comlad-server` and `comlad-device --ledger`.
 """
 
 

@@ -58,7 +58,7 @@ PLAIN: dict[str, type] = {
 # In the order of the page. A table that is missing here comes last, with its class's summary.
 PURPOSES = {
     "devices": "The participants, the number of attackers, and the conditions that close a round.",
-    "problem": "The model, its loss, and the data with its split among the devices.",
+    "problem": "The model, its loss, the data, and how the data is split among the devices.",
     "problem.lora": "Low-rank adapters for a pretrained model.",
     "preset": 'Defaults for several tables at once. `preset = "fedavg"` is short for a table with '
     "only a `kind`. Keys in the file override the preset.",
@@ -72,7 +72,7 @@ PURPOSES = {
     "aggregator": "The rule with which the server combines the updates.",
     "aggregator.before": "A pre-aggregator, which transforms the updates before aggregation.",
     "attack": "The behavior of the Byzantine devices; required if `devices.byzantine` is set.",
-    "evaluation.trigger": "A backdoor trigger and its target; also the key trigger of [attack].",
+    "evaluation.trigger": "A backdoor trigger and its target. `attack.trigger` has the same keys.",
     "attack.schedule": "The rounds of the attack. A device attacks only if all conditions hold.",
     "step": "The server optimizer, which applies the aggregate to the model.",
     "downlink": "The encoding of the model and the tasks that the server sends.",
@@ -84,7 +84,7 @@ PURPOSES = {
     "network.groups.NAME": "Devices with different settings. A group accepts the link and "
     "computation keys of `[network]`, and inherits their values. Groups must not overlap.",
     "outage": "A period in `outages` or `absences`, such as `{ from_s = 20, for_s = 5 }`.",
-    "trace": 'A recorded capacity as `uplink` or `downlink`, such as `{ trace = "lte.up" }`.',
+    "trace": 'A bandwidth trace for `uplink` or `downlink`, such as `{ trace = "lte.up" }`.',
 }
 _NESTED = {cls: name for name, cls in PLAIN.items()} | {
     Aggregation: "aggregator",
@@ -98,26 +98,27 @@ _HEAD = """# Configuration reference
 
 This page lists every key of an experiment file. `make reference` generates it from the code.
 
-- A dash as the default means that the key is unset; its description explains the effect.
+- A dash under Default means that the key is unset by default; the description explains the effect.
 - Paths are relative to the experiment file.
 - `--set table.key=value` overrides a key on the command line.
 - `kind` selects a component, and determines the table's other keys. It can also name a custom
-  class, such as `"./my_attack.py:Mirror"`. [Algorithms](algorithms.md) has the formulas.
-- A kind accepts the keys of every list that names it; keys that several kinds share come first.
+  class, such as `"./my_attack.py:Mirror"`.
+- The keys of one kind may be spread over several "Keys of" tables, with the shared keys first.
+- [Algorithms](algorithms.md) gives the formulas of each kind, and defines their symbols.
 
 ## Editor support
 
 Editors complete and check experiment files with the [JSON Schema](experiment.schema.json). For
-Taplo and the Even Better TOML extension of VS Code, put its path in the first line of the file:
+Taplo and the Even Better TOML extension of VS Code, put the schema's path in the first line:
 
 ```toml
 #:schema ./docs/reference/experiment.schema.json
 ```
 
-The schema checks names, types and required keys, except `devices.count` and the `[step]` table,
-which Compose and studies often provide. comlad checks those, ranges and
-[feature combinations](compatibility.md) when a run starts. The schema does not cover study
-files, and it flags kinds from installed plug-in packages as unknown.
+The schema checks names, types and required keys. It lets you omit `devices.count` and `[step]`,
+because Docker Compose or a study often sets them. When a run starts, comlad also checks for missing
+keys, values out of range and [incompatible features](compatibility.md). The schema does not cover
+study files, and it flags kinds from installed plug-in packages as unknown.
 """
 
 
