@@ -2,6 +2,7 @@
 
 import re
 import reprlib
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
@@ -17,24 +18,23 @@ from comlad.aggregation import (
     SAMPLE_COUNT,
     Aggregation,
     Context,
-    Metrics,
     Weighting,
     aggregate_buffers,
     check_tolerance,
-    common_metrics,
     is_sample_count,
     tolerated_count,
     trimmed_averages,
 )
 from comlad.config import Fraction, PositiveInt, Validated, invalid, require
 from comlad.errors import ConfigError, MessageError, RoundError
-from comlad.tensors import BUFFERS, is_buffer
+from comlad.tensors import BUFFERS, is_buffer, total_size, views
 
 __all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
 
 _FLOATS, _INTEGERS = "f", "iub"  # numpy dtype kinds
 
 Arrays = Mapping[str, NDArray[Any]]
+Metrics = Mapping[str, int | float | list[int] | list[float]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -53,16 +53,12 @@ class GlobalModel:
 
     def __init__(self, arrays: Arrays, buffers: str = BUFFERS) -> None:
         self._arrays = dict(arrays)
-        self._parameters: dict[str, slice] = {}  # the position of each array in an update
-        self._size = 0
         for name, array in arrays.items():
             if array.dtype.kind not in _FLOATS + _INTEGERS:
                 message = f"array {name!r} must contain floats or integers, but is {array.dtype}"
                 raise ConfigError(message, code="wrong-type")
-            if not is_buffer(name, array, buffers):
-                self._parameters[name] = slice(self._size, self._size + array.size)
-                self._size += array.size
-        if not self._size:
+        self._parameters = {k: x.shape for k, x in arrays.items() if not is_buffer(k, x, buffers)}
+        if not total_size(self._parameters):
             raise ConfigError("the model has only buffers and no parameters", code="missing")
         widest = max(arrays[name].itemsize for name in self._parameters)
         self._dtype = np.dtype(np.float32 if widest <= 4 else np.float64)
@@ -80,14 +76,14 @@ class GlobalModel:
         if unknown := arrays.keys() - self._arrays.keys():
             name = quoted(min(unknown))
             raise MessageError(f"array {name} is not in the global model", code="unknown-name")
-        update, buffers = np.empty(self._size, self._dtype), {}
+        update, buffers = np.empty(total_size(self._parameters), self._dtype), {}
+        parts = dict(views(self._parameters, update))
         for name, current in self._arrays.items():
             _check_like(name, sent := arrays[name], current)
-            if name in self._parameters:
-                values = update[self._parameters[name]]
-                values[:] = sent.ravel()
+            if (values := parts.get(name)) is not None:
+                values[...] = sent
                 if not are_differences:
-                    values -= current.ravel()
+                    values -= current
             else:
                 values = current + sent if are_differences else sent
                 values = buffers[name] = values.astype(current.dtype)
@@ -103,10 +99,10 @@ class GlobalModel:
 
         Raises RoundError if the result is not finite.
         """
-        arrays = {}
+        arrays, parts = {}, dict(views(self._parameters, update))
         for name, current in self._arrays.items():
-            if name in self._parameters:
-                new = current.ravel() + update[self._parameters[name]]
+            if name in parts:
+                new = current.ravel() + parts[name].ravel()
             else:
                 new = aggregate_buffers(np.stack([each[name].ravel() for each in buffers]), weights)
             arrays[name] = new.reshape(current.shape).astype(current.dtype)
@@ -195,7 +191,7 @@ class RobustAveraging(Validated):
         """The next global model; None, after a warning, if the model must stay unchanged."""
         try:
             return self._next_model(model)
-        except RoundError as error:
+        except (RoundError, ConfigError) as error:  # ConfigError: the aggregator refuses
             self.warn(f"the model does not change: {error}")
             return None
 
@@ -215,39 +211,29 @@ class RobustAveraging(Validated):
         left_out = int(weights.sum()) - sum(kept)
         return trimmed_averages(reports, np.array(kept), max(f - left_out, 0))
 
-    def _shortfall(self) -> str | None:
-        """The reason why this round cannot be aggregated; None if it can."""
-        n, sampled = len(self.accepted), len(self.sampled)
+    def _checked_weights(self) -> tuple[NDArray[np.int64], int]:
+        """The replies' weights and the aggregator's f; raises if the round must be skipped."""
+        n, sampled, aggregation = len(self.accepted), len(self.sampled), self.aggregation
         if n < (quorum := self.quorum or sampled // 2 + 1):
-            return f"{n} of {sampled} replies were accepted, but the quorum is {quorum}"
+            raise RoundError(f"{n} of {sampled} replies were accepted, but the quorum is {quorum}")
         if not self.is_weighted:
             if self.f and not tolerated_count(self.f, sampled):
-                return f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s; increase f"
-            return self.aggregation.shortfall(n, self._weights_and_f()[1])
+                found = f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s"
+                raise RoundError(f"{found}; increase f")
+            # Missing clients may be honest, so they lower f only as far as the aggregator requires.
+            (weights, f), missing = self._weights(), sampled - n - len(self._rejected)
+            return weights, aggregation.largest_f(n, f, max(f - missing, 0))
         weighting = self._weighting()
-        if (reason := weighting.shortfall(self.aggregation, "f")) is not None:
-            return reason
-        previous, self._warnings = self._warnings, weighting.warnings(self.aggregation)
+        weighting.check(aggregation, "f")
+        previous, self._warnings = self._warnings, weighting.warnings(aggregation)
         for warning in self._warnings:
             if warning not in previous:
                 self.warn(warning)
-        weights, f = self._weights()
-        return self.aggregation.sample_shortfall(int(weights.sum()), f)
+        return self._weights()
 
-    def _weights_and_f(self) -> tuple[NDArray[np.int64], int]:
-        """The weights of the accepted replies, and the f that the aggregator receives."""
-        weights, f = self._weights()
-        if self.is_weighted:
-            return weights, f
-        # Missing clients may be honest, so they lower f only as far as the aggregator requires.
-        missing = len(self.sampled) - len(weights) - len(self._rejected)
-        return weights, self.aggregation.largest_f(len(weights), f, max(f - missing, 0))
-
+    @np.errstate(over="ignore", invalid="ignore")
     def _next_model(self, model: GlobalModel) -> Arrays:
-        if (reason := self._shortfall()) is not None:
-            raise RoundError(reason, code="too-few-replies")
-        clients, aggregation = sorted(self.accepted), self.aggregation
-        weights, f = self._weights_and_f()
+        clients, (weights, f) = sorted(self.accepted), self._checked_weights()
         buffers = [self._trained[client].buffers for client in clients]
         first = self._trained[clients[0]].update
         updates = np.empty((len(clients), len(first)), first.dtype)
@@ -255,13 +241,9 @@ class RobustAveraging(Validated):
             row[:] = self._trained.pop(client).update
         used = weights if self.is_weighted else None
         context = Context(f, self._rng, tuple(clients), self._previous, used)
-        with np.errstate(over="ignore", invalid="ignore"):
-            try:
-                aggregate = aggregation(updates, context)
-            except ConfigError as error:  # for example, the trusted device did not reply
-                raise RoundError(str(error)) from error
+        aggregate = self.aggregation(updates, context)
         arrays = model.updated(aggregate, buffers, weights)
-        if aggregation.uses_previous:
+        if self.aggregation.uses_previous:
             self._previous = aggregate
         return arrays
 
@@ -277,6 +259,36 @@ class RobustAveraging(Validated):
         if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
             f = max(f - len(self._rejected - reported.keys()), 0)
         return Weighting.of(reported, f, self._certified, self.cap, noun=self.noun)
+
+
+def common_metrics(
+    reports: Sequence[Metrics], weights: NDArray[np.int64], f: int
+) -> dict[int, Metrics]:
+    """Keep the metrics that all honest clients report; return the complete reports by index.
+
+    Only finite values of the same length count as reports of a metric. The clients that report it
+    must have more than half of the total weight W, and at least W − f.
+    """
+    signatures, total = [_signatures(report) for report in reports], int(weights.sum())
+    votes = Counter[tuple[str, int | None]]()
+    for each, weight in zip(signatures, weights.tolist(), strict=True):
+        votes.update(dict.fromkeys(each, weight))
+    required = max(total - f, total // 2 + 1)
+    common = sorted(metric for metric, count in votes.items() if count >= required)
+    return {
+        index: {name: reports[index][name] for name, _ in common}
+        for index, each in enumerate(signatures)
+        if each.issuperset(common)
+    }
+
+
+def _signatures(report: Metrics) -> set[tuple[str, int | None]]:
+    """The name and length of each finite metric; a scalar has length None."""
+    return {
+        (name, len(value) if isinstance(value, list) else None)
+        for name, value in report.items()
+        if np.isfinite(np.asarray(value, np.float64)).all()
+    }
 
 
 def read_array(name: str, sent: Any) -> NDArray[Any]:

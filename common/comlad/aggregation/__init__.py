@@ -1,6 +1,6 @@
 """Robust aggregators, and the pre-aggregators that transform the vectors before them."""
 
-from comlad.aggregation._aggregate import aggregate, aggregate_buffers, to_array, to_type_of
+from comlad.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages
 from comlad.aggregation._aggregation import Aggregation
 from comlad.aggregation._blocks import Rows
 from comlad.aggregation._coordinate_wise import (
@@ -13,7 +13,6 @@ from comlad.aggregation._coordinate_wise import (
 )
 from comlad.aggregation._distances import NormOverflowError, squared_distances_to
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
-from comlad.aggregation._metrics import Metrics, common_metrics, trimmed_averages
 from comlad.aggregation._preaggregators import (
     AdaptiveRobustClipping,
     Bucketing,
@@ -72,7 +71,6 @@ __all__ = [
     "MeanAroundMedian",
     "MeanOfSenders",
     "Median",
-    "Metrics",
     "MoNNA",
     "MultiKrum",
     "NearestNeighborMixing",
@@ -89,11 +87,8 @@ __all__ = [
     "aggregate",
     "aggregate_buffers",
     "check_tolerance",
-    "common_metrics",
     "is_sample_count",
     "squared_distances_to",
-    "to_array",
-    "to_type_of",
     "tolerated_count",
     "trimmed_averages",
 ]

@@ -1,11 +1,7 @@
-"""Aggregate arrays or tensors in a custom training loop, and a model's buffers.
+"""Aggregate arrays or tensors in a custom training loop, a model's buffers, and metrics."""
 
-This module never imports PyTorch: a caller with tensors has already done so.
-"""
-
-import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,8 +9,8 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import ArrayLike, NDArray
 
-from comlad.aggregation._aggregation import Aggregation, finite_rows
-from comlad.aggregation._copies import of_rows, total_weight
+from comlad.aggregation._aggregation import Aggregation, non_finite_rows
+from comlad.aggregation._coordinate_wise import TrimmedMean
 from comlad.aggregation._protocol import Aggregator, Context
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT,
@@ -25,6 +21,7 @@ from comlad.aggregation._weighting import (
 )
 from comlad.config import require
 from comlad.errors import ConfigError
+from comlad.tensors import to_array, to_type_of
 
 
 def aggregate(
@@ -82,8 +79,7 @@ def aggregate(
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
         context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
-    not_finite = np.flatnonzero(~finite_rows(matrix))
-    count = total_weight(of_rows(context.weights, not_finite), len(not_finite))
+    count = sum(1 if weights is None else weighting.weights[i] for i in non_finite_rows(matrix))
     if count > context.f:
         message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
         raise ConfigError(message, key="vectors", code="not-finite")
@@ -126,42 +122,18 @@ def aggregate_buffers(
     return np.asarray(buffers[order[middle, columns], columns])
 
 
-def to_array(name: str, values: Any) -> NDArray[np.floating]:
-    """Convert numbers, a tensor or a list of tensors to an array that may share their memory.
+def trimmed_averages(
+    reports: Sequence[Mapping[str, ArrayLike]], weights: NDArray[np.int64], f: int
+) -> dict[str, float | list[float]]:
+    """Average each metric without the weight f at each end; a large f gives the median.
 
-    The result is float32 for float32 input and for half-precision tensors, and otherwise float64.
-    `name` identifies the argument in errors.
+    There must be at least one report, and all reports must contain the same metrics.
     """
-    try:
-        if _first_tensor(values) is not None:
-            is_list = isinstance(values, list | tuple)
-            values = [*map(_to_numpy, values)] if is_list else _to_numpy(values)
-        array = np.asarray(values)
-        return array if array.dtype == np.float32 else np.asarray(array, np.float64)
-    except (TypeError, ValueError) as error:
-        message = f"{name} cannot be converted to an array of numbers: {error}"
-        raise ConfigError(message, key=name, code="wrong-type") from error
-
-
-def to_type_of(original: object, array: NDArray[Any]) -> Any:
-    """If `original` holds tensors, convert the array to their device and floating-point dtype."""
-    if (tensor := _first_tensor(original)) is None:
-        return array
-    dtype = tensor.dtype if tensor.is_floating_point() else None
-    # Copy, because an aggregator may return a row of its input.
-    return sys.modules["torch"].tensor(array, dtype=dtype, device=tensor.device)
-
-
-def _first_tensor(values: object) -> Any:
-    if (torch := sys.modules.get("torch")) is None:
-        return None
-    items = values if isinstance(values, list | tuple) else [values]
-    return next((item for item in items if isinstance(item, torch.Tensor)), None)
-
-
-def _to_numpy(value: Any) -> Any:
-    if _first_tensor([value]) is None:
-        return value
-    tensor = value.detach().cpu()
-    is_half = tensor.is_floating_point() and tensor.element_size() < 4  # numpy has no bfloat16
-    return (tensor.float() if is_half else tensor).numpy()
+    trim = min(f, (int(weights.sum()) - 1) // 2)
+    context = Context(trim, np.random.default_rng, weights=weights).without_equal_weights()
+    averages: dict[str, float | list[float]] = {}
+    for name in reports[0]:
+        values = np.array([report[name] for report in reports], np.float64)
+        average = TrimmedMean()(values.reshape(len(values), values[0].size), context)
+        averages[name] = average.reshape(values.shape[1:]).tolist()
+    return averages

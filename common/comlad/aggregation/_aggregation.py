@@ -8,26 +8,13 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import BLOCK, Floats, Matrix, Rows, by_columns, sum_over_blocks
+from comlad.aggregation._blocks import Floats, Matrix, Rows, Vectors, by_columns
 from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
-from comlad.aggregation._coordinate_wise import (
-    Mean,
-    MeanAroundMedian,
-    MeanOfSenders,
-    Median,
-    Phocas,
-    TrimmedMean,
-)
+from comlad.aggregation._coordinate_wise import Phocas, TrimmedMean
 from comlad.aggregation._copies import of_rows
 from comlad.aggregation._distances import is_tall
 from comlad.aggregation._krum import Bulyan, MultiKrum
-from comlad.aggregation._preaggregators import (
-    AdaptiveRobustClipping,
-    Bucketing,
-    Clipping,
-    Mixing,
-    NearestNeighborMixing,
-)
+from comlad.aggregation._preaggregators import Bucketing, Mixing
 from comlad.aggregation._protocol import (
     Aggregator,
     ColumnReducer,
@@ -41,10 +28,6 @@ from comlad.aggregation._reference import MERGED_VECTORS
 from comlad.aggregation._subsets import MDA, SMEA
 from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
-
-# The components that can read `Rows`. Plug-ins, including subclasses of these, expect an array.
-_BLOCK_RULES: set[type] = {Mean, MeanOfSenders, Median, TrimmedMean, MeanAroundMedian, Phocas}
-_BLOCK_TRANSFORMS: set[type] = {NearestNeighborMixing, Clipping, AdaptiveRobustClipping, Bucketing}
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +97,7 @@ class Aggregation:
             )
         return self.shortfall(total, byzantine)
 
-    def shortfall_of(self, vectors: NDArray[np.floating], context: Context) -> str | None:
+    def shortfall_of(self, vectors: Vectors, context: Context) -> str | None:
         """The `shortfall` of the finite rows of a matrix, including a missing trusted device."""
         vectors, context = _drop_non_finite(vectors, context)
         trusted = getattr(self.rule, "trusted", None)
@@ -173,10 +156,7 @@ class Aggregation:
     @property
     def uses_previous(self) -> bool:
         """True if any component uses the previous aggregate."""
-        # This runs in every round, and isinstance with a protocol is slow.
-        return any(
-            getattr(component, "uses_previous", False) for component in (self.rule, *self.before)
-        )
+        return any(getattr(each, "uses_previous", False) for each in (self.rule, *self.before))
 
     def kappa(self, n: int, f: int) -> float:
         """The robustness coefficient κ of the whole chain; infinite if none is proven."""
@@ -186,7 +166,7 @@ class Aggregation:
         kappa = replace(self, before=self.before[1:]).kappa(*first.output_counts(n, f))
         return first.kappa_before(kappa, n, f) if hasattr(first, "kappa_before") else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         """Aggregate the vectors. Each non-finite vector is dropped and lowers f.
 
         Raises:
@@ -213,16 +193,16 @@ class Aggregation:
             if (found := np.shape(aggregate)) != shape:
                 raise ValueError(f"{self.rule} returned shape {found}, expected {shape}")
             return np.asarray(aggregate, np.float64)
-        if transform is None:
-            return by_columns(reducer, vectors)
-        transform = transform(vectors, context)
+        transform = transform(vectors, context) if transform else np.asarray
         return by_columns(lambda block: reducer(transform(block)), vectors, rows)
 
     @property
     def reads_rows(self) -> bool:
-        """True for a coordinate-wise aggregator after at most one pre-aggregator."""
-        has_transform = all(type(component) in _BLOCK_TRANSFORMS for component in self.before)
-        return type(self.rule) in _BLOCK_RULES and len(self.before) <= 1 and has_transform
+        """True for a built-in coordinate-wise aggregator after at most one pre-aggregator."""
+        # Plug-ins, including subclasses of built-in components, expect an array.
+        is_builtin = all(x.__module__.startswith("comlad.") for x in (self.rule, *self.before))
+        is_separable = any(hasattr(self.rule, x) for x in ("column_reducer", "aggregate_sparse"))
+        return is_builtin and is_separable and len(self.before) <= 1
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
@@ -262,32 +242,22 @@ class Aggregation:
         return context if plain is context or self.shortfall(len(vectors), plain.f) else plain
 
 
-def _drop_non_finite(
-    vectors: NDArray[np.floating], context: Context
-) -> tuple[NDArray[np.floating], Context]:
-    # A sum of squares is finite only if all values are.
-    if vectors.size <= BLOCK and math.isfinite(np.vdot(vectors, vectors)):
+def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Context]:
+    if not (dropped := non_finite_rows(vectors)):
         return vectors, context
-    finite = finite_rows(vectors)
-    if finite.all():
-        return vectors, context
-    devices = context.devices
-    if devices is not None:
-        devices = tuple(device for device, kept in zip(devices, finite, strict=True) if kept)
+    finite = np.delete(np.arange(len(vectors)), dropped)
+    devices = context.devices and tuple(context.devices[row] for row in finite)
     left, kept = vectors[finite], replace(context, weights=of_rows(context.weights, finite))
     f = max(context.f - (context.count(vectors) - kept.count(left)), 0)
     return left, replace(kept, f=f, devices=devices)
 
 
-def finite_rows(vectors: NDArray[np.floating]) -> NDArray[np.bool_]:
-    """Mark the rows whose values are all finite."""
-    # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
-    with np.errstate(over="ignore", invalid="ignore"):
-        sums = sum_over_blocks(lambda columns: vectors[:, columns].sum(axis=1), vectors, BLOCK)
-        finite: NDArray[np.bool_] = np.isfinite(sums)
-    for row in np.flatnonzero(~finite):
-        finite[row] = np.isfinite(vectors[row]).all()
-    return finite
+def non_finite_rows(vectors: Vectors) -> list[int]:
+    """The rows that contain NaN or infinity."""
+    # A finite sum decides the usual case in one pass, without a copy.
+    if math.isfinite(np.einsum("ij->", vectors)):
+        return []
+    return [row for row, vector in enumerate(vectors) if not np.isfinite(vector).all()]
 
 
 def _weights_objection(component: Any) -> str | None:

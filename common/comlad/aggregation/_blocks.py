@@ -12,7 +12,7 @@ from operator import iadd
 from typing import Any, TypeVar
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import NDArray
 
 from comlad.process.cores import available_cores
 from comlad.process.memory import release
@@ -32,6 +32,7 @@ _ALIGNED = 64
 # The pages of memory-mapped vectors are released each time this many columns have been read.
 _RELEASED = 2**20
 
+Vectors = NDArray[np.floating]  # one vector per row, in float32 or float64
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 _Result = TypeVar("_Result")
@@ -42,8 +43,7 @@ _pool = cache(fork_safe_pool)
 class Rows:
     """A virtual matrix of finite vectors in their receive buffers; `rows[:, columns]` is a copy.
 
-    Each vector is given as its ascending indices (None if it is dense) and its values. `dtype` is
-    the default dtype of a block.
+    Each vector is given as its ascending indices (None if it is dense) and its values.
     """
 
     def __init__(
@@ -58,12 +58,9 @@ class Rows:
     def __len__(self) -> int:
         return len(self._vectors)
 
-    def __getitem__(self, key: tuple[slice, slice]) -> NDArray[np.floating]:
-        return self.block(key[1])[key[0]]
-
-    def block(self, columns: slice, dtype: DTypeLike | None = None) -> NDArray[np.floating]:
-        start, end, _ = columns.indices(self.shape[1])
-        block = np.empty((len(self), end - start), dtype or self.dtype)
+    def __getitem__(self, key: tuple[slice, slice]) -> Vectors:
+        start, end, _ = key[1].indices(self.shape[1])
+        block = np.empty((len(self), end - start), self.dtype)
         for row, (indices, values) in zip(block, self._vectors, strict=True):
             if indices is None:
                 row[:] = values[start:end]
@@ -74,15 +71,14 @@ class Rows:
                 row[indices[kept] - start] = values[kept]
             if start // _RELEASED != end // _RELEASED:
                 release(values)
-        return block
+        return block[key[0]]
 
 
-# Shape (n, Q).
-Matrix = NDArray[np.floating] | Rows
+Matrix = Vectors | Rows  # shape (n, Q)
 
 
 def by_columns(
-    function: Callable[[NDArray[np.floating]], NDArray[np.floating]],
+    function: Callable[[Vectors], Vectors],
     vectors: Matrix,
     rows: int | None = None,
     out: NDArray[Any] | None = None,
@@ -125,11 +121,7 @@ def sum_over_blocks(function: Callable[[slice], Floats], vectors: Matrix, width:
     return reduce(iadd, _map(function, blocks, vectors))
 
 
-def weighted_sum(
-    weights: Floats,
-    vectors: NDArray[np.floating],
-    rows: NDArray[np.intp] | None = None,
-) -> Floats:
+def weighted_sum(weights: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None) -> Floats:
     """Σ w_i x_i in float64, shape (Q,). If `rows` is given, the other rows have weight 0."""
     if rows is not None:
         weights = np.bincount(rows, weights, len(vectors)).astype(np.float64, copy=False)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import WIDE, Floats
+from comlad.aggregation._blocks import WIDE, Floats, Vectors
 from comlad.aggregation._copies import Weights, first_copies
 from comlad.aggregation._protocol import ColumnReducer
 
@@ -38,7 +38,7 @@ class SortedColumns:
     trim: int = 0
     copies: tuple[int, ...] | None = None
 
-    def __call__(self, block: NDArray[np.floating]) -> Floats:
+    def __call__(self, block: Vectors) -> Floats:
         if self.copies is not None:
             return self.reduce(_sort_copies(block, self.copies, self.trim))
         few = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
@@ -59,7 +59,7 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
     if weights is None:
         return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
 
-    def reduce(block: NDArray[np.floating]) -> Floats:
+    def reduce(block: Vectors) -> Floats:
         distances = np.abs(block - trimmed_mean_reducer(trim, weights)(block))
         shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))
@@ -77,8 +77,7 @@ def column_means(columns: Columns) -> Floats:
             total += row
     else:  # for short columns, einsum is several times faster than mean
         total = np.einsum("ij->j", columns)
-    total /= len(columns)
-    return total
+    return total / len(columns)
 
 
 def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
@@ -96,13 +95,11 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
         return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
     # At least half of the values are included: one of each pair, and all unpaired values.
     nearer = np.where(less, lesser, greater)
-    total: Floats = np.einsum("ij->j", columns[spare:count])
-    total += np.einsum("ij->j", nearer)
-    total /= count
-    return total
+    total: Floats = np.einsum("ij->j", columns[spare:count]) + np.einsum("ij->j", nearer)
+    return total / count
 
 
-def _trimmed_means(columns: NDArray[np.floating], weights: Weights, trim: int) -> Floats:
+def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
     """Average sorted columns without the weight `trim` at each end; overwrites `weights`."""
     count = int(weights[:, :1].sum()) - 2 * trim
     weights[0] -= trim
@@ -113,9 +110,7 @@ def _trimmed_means(columns: NDArray[np.floating], weights: Weights, trim: int) -
     return np.asarray(np.einsum("ij,ij->j", kept / count, columns))
 
 
-def _sort_weighted(
-    block: NDArray[np.floating], weights: Weights
-) -> tuple[NDArray[np.floating], Weights]:
+def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
     """Sort each column, and return the values and their weights, both of shape (n, w)."""
     # Faster than argsort: sort integer keys that order like the values and store the row in their
     # lowest bits. Only float64 values that differ in those bits alone can end up swapped.
@@ -133,7 +128,7 @@ def _sort_weighted(
     return block.take(keys * width + np.arange(width)), weights.take(keys)
 
 
-def _sort(block: NDArray[np.floating], trim: int) -> Floats:
+def _sort(block: Vectors, trim: int) -> Floats:
     # Transpose, because sorting along the contiguous axis is several times faster. For 100 vectors,
     # np.partition takes 8 times as long, and a sorting network 4 times as long.
     columns = block.T.copy()
@@ -144,12 +139,8 @@ def _sort(block: NDArray[np.floating], trim: int) -> Floats:
 def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
     """Sort each column and drop `trim` rows at each end."""
     rows = list(block)
-    for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
-        first, second = rows[low], rows[high]
-        if is_low_used:
-            rows[low] = np.minimum(first, second)
-        if is_high_used:
-            rows[high] = np.maximum(first, second)
+    for low, high in _network(len(rows)):
+        rows[low], rows[high] = np.minimum(rows[low], rows[high]), np.maximum(rows[low], rows[high])
     return rows[trim : len(rows) - trim]
 
 
@@ -192,28 +183,14 @@ def _truth_tables(n: int) -> list[int]:
 
 
 @cache
-def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
-    """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
-    used, steps = set(range(trim, n - trim)), []
-    for low, high in reversed(_network(n)):
-        if low in used or high in used:
-            steps.append((low, high, low in used, high in used))
-            used |= {low, high}
-    return tuple(reversed(steps))
-
-
-@cache
 def _network(n: int) -> tuple[tuple[int, int], ...]:
     """The pairs of rows that Batcher's odd-even merge sort compares (AFIPS 1968)."""
     pairs = []
-    size = 1  # the length of the sorted runs that are merged in pairs
-    while size < n:
-        step = size
-        while step:
+    for level in range((n - 1).bit_length()):
+        size = 2**level  # the length of the sorted runs that are merged in pairs
+        for step in (size >> shift for shift in range(level + 1)):
             for low in range(step % size, n - step):
                 same_run = low // (2 * size) == (low + step) // (2 * size)
                 if same_run and (low - step % size) // step % 2 == 0:
                     pairs.append((low, low + step))
-            step //= 2
-        size *= 2
     return tuple(pairs)

@@ -1,12 +1,13 @@
 """Coordinate-wise aggregators: means, the trimmed mean, the median, and means around them."""
 
 import math
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Indices, by_columns, weighted_sum
+from comlad.aggregation._blocks import Floats, Indices, Vectors, by_columns, weighted_sum
 from comlad.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, as_factors, times_weights
 from comlad.aggregation._protocol import ColumnReducer, Component, Context, NeedsHonestMajority
@@ -19,7 +20,7 @@ class Mean(Component):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         if context.weights is not None:
             return weighted_sum(context.weights / n, vectors)
@@ -45,14 +46,13 @@ class MeanOfSenders(Component):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         column = as_factors(context.weights, len(vectors))[:, None]
 
-        def mean(block: NDArray[np.floating]) -> Floats:
-            sums: Floats = (column * block).sum(axis=0)
-            sums /= np.maximum((column * (block != 0)).sum(axis=0), 1)
-            return sums
+        def mean(block: Vectors) -> Floats:
+            senders = (column * (block != 0)).sum(axis=0)
+            return np.asarray((column * block).sum(axis=0) / np.maximum(senders, 1))
 
         return by_columns(mean, vectors)
 
@@ -64,7 +64,7 @@ class MeanOfSenders(Component):
         return sums / np.maximum(senders, 1)
 
 
-def _mean(block: NDArray[np.floating]) -> Floats:
+def _mean(block: Vectors) -> Floats:
     return np.asarray(block.mean(axis=0, dtype=np.float64))
 
 
@@ -101,8 +101,52 @@ class Trimming(Component):
         return f"trim = {self.trim} drops {count} values at each end, which leaves none of {n}"
 
 
+class _MeanOfMiddle(Component, ABC):
+    """Averages each coordinate without `_trim` values, or that weight, at each end."""
+
+    __slots__ = ()
+    uses_weights = True
+
+    @abstractmethod
+    def _trim(self, n: int, f: int) -> int: ...
+
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
+        trim = self._trim(self._checked_count(vectors, context), context.f)
+        return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
+
+    def column_reducer(self, n: int, f: int) -> ColumnReducer:
+        return trimmed_mean_reducer(self._trim(n, f))
+
+    def aggregate_sparse(
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        trim, weights = self._trim(n, context.f), context.weights
+        # Zeros sort between negative and positive values, so each sign is trimmed separately.
+        if weights is not None:
+            shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
+            return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
+        # Trimming empties every column with at most `trim` values, as is common in sparse data.
+        may_remain = np.bincount(indices)[indices] > trim
+        groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
+        # The smallest values of a group are dropped only if the column has few zeros.
+        left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
+        groups, magnitudes = groups[left], magnitudes[left]
+        is_first = np.ones(len(groups), bool)
+        is_first[1:] = groups[1:] != groups[:-1]
+        # np.add.reduceat would sum in a different order.
+        sums = np.bincount(is_first.cumsum() - 1, magnitudes)
+        columns, are_negative = np.divmod(groups[is_first], 2)
+        # Write only the columns that have values, so that untouched pages need no memory.
+        total = np.zeros(dimension)
+        positive = are_negative == 0
+        total[columns[positive]] = sums[positive]
+        total[columns[~positive]] -= sums[~positive]
+        total[columns] = total[columns] / (n - 2 * trim)
+        return total
+
+
 @dataclass(frozen=True, slots=True)
-class TrimmedMean(Trimming):
+class TrimmedMean(Trimming, _MeanOfMiddle):
     """The coordinate-wise trimmed mean (Yin et al., ICML 2018, Definition 2).
 
     In every coordinate, it drops the b largest and the b smallest values and averages the rest. The
@@ -111,8 +155,6 @@ class TrimmedMean(Trimming):
     b = f would leave only zeros.
     """
 
-    uses_weights = True
-
     def kappa(self, n: int, f: int) -> float:
         """6ρ(1 + ρ) with ρ = f/(n − 2f) if b = f (Allouah et al., AISTATS 2023, Table 1)."""
         if self.removed_count(n, f) != f or 2 * f >= n:
@@ -120,23 +162,12 @@ class TrimmedMean(Trimming):
         share = f / (n - 2 * f)
         return 6 * share * (1 + share)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = self._checked_count(vectors, context)
-        trim = self.removed_count(n, context.f)
-        return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
-
-    def column_reducer(self, n: int, f: int) -> ColumnReducer:
-        return trimmed_mean_reducer(self.removed_count(n, f))
-
-    def aggregate_sparse(
-        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
-    ) -> Floats:
-        trim, weights = self.removed_count(n, context.f), context.weights
-        return _sparse_trimmed_mean(indices, values, n, dimension, trim=trim, weights=weights)
+    def _trim(self, n: int, f: int) -> int:
+        return self.removed_count(n, f)
 
 
 @dataclass(frozen=True, slots=True)
-class Median(NeedsHonestMajority):
+class Median(NeedsHonestMajority, _MeanOfMiddle):
     """The coordinate-wise median (Yin et al., ICML 2018, Definition 1).
 
     For an even number of vectors, it is the mean of the two middle values. The median is zero in
@@ -144,24 +175,12 @@ class Median(NeedsHonestMajority):
     Requires n > 2f.
     """
 
-    uses_weights = True
-
     def kappa(self, n: int, f: int) -> float:
         """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
         return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        n = self._checked_count(vectors, context)
-        return by_columns(trimmed_mean_reducer((n - 1) // 2, context.weights), vectors)
-
-    def column_reducer(self, n: int, f: int) -> ColumnReducer:
-        return trimmed_mean_reducer((n - 1) // 2)
-
-    def aggregate_sparse(
-        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
-    ) -> Floats:
-        trim, weights = (n - 1) // 2, context.weights  # keeps the one or two middle values
-        return _sparse_trimmed_mean(indices, values, n, dimension, trim=trim, weights=weights)
+    def _trim(self, n: int, f: int) -> int:
+        return (n - 1) // 2  # keeps the one or two middle values
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +197,7 @@ class MeanAroundMedian(NeedsHonestMajority):
         """4f/(n − f) · (1 + κ of the median)."""
         return _kappa_around(Median().kappa(n, f), n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n, f = self._checked_count(vectors, context), context.f
         return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
 
@@ -201,7 +220,7 @@ class Phocas(Trimming):
         """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
         return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         b = self.removed_count(n := self._checked_count(vectors, context), context.f)
         return by_columns(mean_around_reducer(b, n - b, context.weights), vectors)
 
@@ -219,38 +238,6 @@ def _kappa_around(kappa: float, n: int, f: int) -> float:
     4f/(n − f) times the mean of (x − c)² over S, which is V + (c − x̄)².
     """
     return 4 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
-
-
-def _sparse_trimmed_mean(
-    indices: Indices, values: Floats, n: int, dimension: int, *, trim: int, weights: Weights | None
-) -> Floats:
-    """The trimmed mean of sparse columns, shape (Q,), without a dense matrix.
-
-    The arguments are those of `SparseAggregator.aggregate_sparse`, with 2 · trim < n. With
-    `weights`, which has one entry per value, n and `trim` are weights too.
-    """
-    # Zeros sort between the negative and the positive values, so each sign is trimmed separately.
-    if weights is not None:
-        shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
-        return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
-    # Trimming empties every column with at most `trim` values, which is common in sparse data.
-    may_remain = np.bincount(indices)[indices] > trim
-    groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
-    # The smallest values of a group are dropped only if the column has few zeros.
-    left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
-    groups, magnitudes = groups[left], magnitudes[left]
-    is_first = np.ones(len(groups), bool)
-    is_first[1:] = groups[1:] != groups[:-1]
-    # np.add.reduceat would sum in a different order.
-    sums = np.bincount(is_first.cumsum() - 1, magnitudes)
-    columns, are_negative = np.divmod(groups[is_first], 2)
-    # Write only the columns that have values, so that untouched pages need no memory.
-    total = np.zeros(dimension)
-    positive = are_negative == 0
-    total[columns[positive]] = sums[positive]
-    total[columns[~positive]] -= sums[~positive]
-    total[columns] = total[columns] / (n - 2 * trim)
-    return total
 
 
 def _kept_weights(

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, weighted_sum
+from comlad.aggregation._blocks import Floats, Vectors, weighted_sum
 
 # w_i ≥ 1, with a sum below 2^63.
 Weights = NDArray[np.int64]
@@ -31,7 +31,7 @@ def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weigh
 
 
 def mean_of_first(
-    vectors: NDArray[np.floating], order: NDArray[np.intp], weights: Weights | None, count: int
+    vectors: Vectors, order: NDArray[np.intp], weights: Weights | None, count: int
 ) -> Floats:
     """The mean of the first `count` copies in the given order of the vectors, shape (Q,)."""
     if weights is not None:

@@ -7,7 +7,6 @@ For many short vectors (`is_tall`), the n×n matrices are factored or computed i
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from operator import gt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,8 +18,6 @@ from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache: in values, and in columns.
 _BLOCK, _COLUMNS = 2**19, 2**14
-# The width of a panel, and the maximum number of rows for which panels are faster.
-_PANEL, _FEW = 512, 32
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
 _CLOSE = 1e-4
 # Sums and small multiples of squared norms up to this value do not overflow.
@@ -29,8 +26,6 @@ _LARGEST_SQUARE = 1e300
 MANY = 1000
 # The number of rows in a block. Matrix products with fewer rows are slower.
 _HEIGHT = 192
-# Up to this ratio n/Q, the mirrored blocks (n²/4 values) take at most 2.5 times the factor's size.
-_MIRRORED = 10
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -55,43 +50,25 @@ class FactoredGram:
 
     def blocks(self) -> Iterator[tuple[slice, Floats]]:
         """Yield consecutive rows and their entries, shape (m, n); overflows are not finite."""
-        factor, (n, dimension) = self.factor, self.factor.shape
-        # Keeping the entries right of the diagonal for later rows saves half of the products.
-        is_mirrored = n <= _MIRRORED * dimension
-        left: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
-        for start in range(0, n, _HEIGHT):
+        for start in range(0, len(self.factor), _HEIGHT):
             rows = slice(start, start + _HEIGHT)
             with np.errstate(over="ignore", invalid="ignore"):
-                block = factor[rows] @ factor[start if is_mirrored else 0 :].T
-            if is_mirrored:
-                block = np.hstack([*left.pop(start), block])
-                for later, parts in left.items():
-                    parts.append(block[:, later : later + _HEIGHT].T.copy())
+                block = self.factor[rows] @ self.factor.T
             yield rows, block
 
 
+@np.errstate(over="ignore", invalid="ignore")
 def inner_products(vectors: Matrix, weights: Weights | None = None) -> Floats:
     """The Gram matrix ⟨x_i − c, x_j − c⟩, shape (n, n); entries that overflow are not finite.
 
     c is 0, unless the vectors are much closer to each other than to 0. Then c is the central row,
     and vectors equal to that row have products of exactly zero.
     """
-    with np.errstate(over="ignore", invalid="ignore"):
-        gram = _products(vectors)
-        if weights is None and not _may_be_clustered(gram):
-            return gram
-        # Do not center on the mean: one huge Byzantine vector moves it so far that the
-        # differences between honest vectors are lost to rounding.
-        row, square = central_row(gram, weights)
-        if square > _CLOSE * gram[row, row]:
-            return gram
-
-        def products(columns: slice) -> Floats:
-            block = vectors[:, columns]
-            differences = np.subtract(block, block[row], dtype=np.float64)
-            return np.asarray(differences @ differences.T)
-
-        return sum_over_blocks(products, vectors, _gram_width(vectors))
+    gram = _products(vectors)
+    # Do not center on the mean: one huge Byzantine vector moves it so far that the differences
+    # between honest vectors are lost to rounding.
+    row, square = central_row(gram, weights)
+    return gram if square > _CLOSE * gram[row, row] else _products(vectors, center=row)
 
 
 def central_row(gram: Floats, weights: Weights | None = None) -> tuple[int, float]:
@@ -228,59 +205,23 @@ def _distances(block: Floats, squares: Floats, rows: slice) -> Floats:
     return distances
 
 
-def _may_be_clustered(gram: Floats) -> bool:
-    """Return False if the norms alone show that no row is close to more than half of the rows."""
-    # In a cluster, the ratio of the norms is at most (1 + √_CLOSE)/(1 − √_CLOSE).
-    ascending, half = sorted(gram.diagonal().tolist()), len(gram) // 2
-    return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
-
-
-def _products(vectors: Matrix) -> Floats:
-    if isinstance(vectors, Rows) and 1 < len(vectors) <= _FEW:
-        return _products_by_panels(vectors)
-    if vectors.dtype == np.float64 and not isinstance(vectors, Rows):
+def _products(vectors: Matrix, center: int | None = None) -> Floats:
+    """The Gram matrix in float64, after subtracting the row `center` from all rows."""
+    if center is None and vectors.dtype == np.float64 and not isinstance(vectors, Rows):
         return np.asarray(vectors @ vectors.T)
 
     def products(columns: slice) -> Floats:
         block = vectors[:, columns].astype(np.float64, copy=False)
-        return np.asarray(block @ block.T)
+        block = block if center is None else block - block[center]
+        return np.asarray(np.dot(block, block.T))  # unlike @, it releases the GIL for few rows
 
-    return sum_over_blocks(products, vectors, _gram_width(vectors))
-
-
-def _products_by_panels(rows: Rows) -> Floats:
-    """Compute the Gram matrix of a few rows as a sum of many small matrix products.
-
-    BLAS computes small products without copying their factors, in half the time. Threads can also
-    share the work, whereas numpy holds the GIL during one large product with a small result.
-    """
-    n, half = len(rows), (len(rows) + 1) // 2
-
-    def of_panels(panels: NDArray[np.floating]) -> Floats:
-        gram = np.empty((n, n))
-        # numpy uses a slower routine for a matrix times its own transpose. Both halves have the
-        # same shape, so that they round identically and rounding cannot break ties.
-        for part in slice(half), slice(n - half, n):
-            gram[part] = (panels[:, part] @ panels.swapaxes(1, 2)).sum(axis=0)
-        return gram
-
-    def products(columns: slice) -> Floats:
-        block = rows.block(columns, np.float64)
-        whole = block.shape[1] // _PANEL * _PANEL
-        gram = of_panels(block[:, :whole].reshape(n, -1, _PANEL).swapaxes(0, 1))
-        return gram if whole == block.shape[1] else gram + of_panels(block[None, :, whole:])
-
-    gram = sum_over_blocks(products, rows, _width(rows) // _PANEL * _PANEL)
-    return np.where(np.tri(n, dtype=bool), gram, gram.T)
+    # Each block adds an n×n matrix to the sum, so blocks of many rows must be wide.
+    width = _width(vectors) if len(vectors) <= MANY else len(vectors)
+    return sum_over_blocks(products, vectors, width)
 
 
 def _width(vectors: Matrix) -> int:
     return max(_BLOCK // len(vectors), 1)
-
-
-def _gram_width(vectors: Matrix) -> int:
-    # Each block adds an n×n matrix to the sum, so blocks of many rows must be wide.
-    return _width(vectors) if len(vectors) <= MANY else len(vectors)
 
 
 def is_tall(vectors: Matrix) -> bool:

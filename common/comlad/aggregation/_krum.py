@@ -7,7 +7,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, by_columns
+from comlad.aggregation._blocks import Floats, Vectors, by_columns
 from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
@@ -42,13 +42,13 @@ class _KrumScores(Component):
         honest = n - 2 * f - (self.neighbors == "n-f-2")
         return 6 * (n - f) / honest if honest > 0 else math.inf
 
-    def _ranking(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.intp]:
+    def _ranking(self, vectors: Vectors, context: Context) -> NDArray[np.intp]:
         n, weights = self._checked_count(vectors, context), context.weights
         count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):
             if weights is None:
-                scores[rows] = _scores(distances, count, rows.start)
+                scores[rows] = _scores(distances, count)
             else:  # the nearest copy is the vector itself
                 nearest = first_copies(np.argsort(distances, kind="stable"), weights, count + 1)
                 scores[rows] = (nearest / n * np.where(nearest > 0, distances, 0)).sum(axis=1)
@@ -68,9 +68,8 @@ class Krum(_KrumScores):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        best: NDArray[np.floating] = vectors[self._ranking(vectors, context)[0]]
-        return best.astype(np.float64)
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
+        return np.array(vectors[self._ranking(vectors, context)[0]], np.float64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +95,7 @@ class MultiKrum(_KrumScores):
         """
         return math.inf if self.removed_count(n, f) < f else _KrumScores.kappa(self, n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         count = (n := context.count(vectors)) - self.removed_count(n, context.f)
         return mean_of_first(vectors, self._ranking(vectors, context), context.weights, count)
 
@@ -138,7 +137,7 @@ class Bulyan(Component):
         within = math.sqrt((n - f) / (n - 3 * f)) * (math.sqrt(1 + median) + math.sqrt(median))
         return (within + math.sqrt(2 * f / (n - 3 * f))) ** 2
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         order = context.rng.permutation(n)
         distances = squared_distances(vectors)[np.ix_(order, order)]
@@ -152,10 +151,7 @@ class Bulyan(Component):
         return by_columns(lambda block: mean(block[selected]), vectors, rows=len(selected))
 
 
-def _scores(distances: Floats, count: int, start: int = 0) -> Floats:
-    """Sum the squared distances to the `count` < n nearest neighbors, for the rows from `start`."""
-    others = distances.copy()
-    np.fill_diagonal(others[:, start:], np.inf)
+def _scores(distances: Floats, count: int) -> Floats:
+    """Sum the squared distances to the `count` < n nearest neighbors, skipping a row's own 0."""
     # A full sort sums equal distances in the same order, so ties are exact.
-    others.sort(axis=1)
-    return np.asarray(others[:, :count].sum(axis=1))
+    return np.asarray(np.sort(distances, axis=1)[:, 1 : count + 1].sum(axis=1))

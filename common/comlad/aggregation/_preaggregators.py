@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, by_columns
+from comlad.aggregation._blocks import Floats, Matrix, Vectors, by_columns
 from comlad.aggregation._copies import first_copies, order_statistic
 from comlad.aggregation._distances import distance_blocks, is_tall, norms
 from comlad.aggregation._protocol import ColumnTransform, Component, Context, NeedsHonestMajority
@@ -40,7 +40,7 @@ class NearestNeighborMixing(Component):
         """8f/(n − f) · (1 + κ), from Lemma 1 of the paper."""
         return 8 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+    def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         # Draw even if there are no ties, because the aggregator may use the generator next.
         order = context.rng.permutation(len(vectors))
         blocks = self._weights(vectors, context, lambda: order)
@@ -58,7 +58,7 @@ class NearestNeighborMixing(Component):
 
     def _weights(
         self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
-    ) -> Iterator[tuple[slice, NDArray[np.floating]]]:
+    ) -> Iterator[tuple[slice, Vectors]]:
         """Yield consecutive rows of the n×n mixing matrix and their entries."""
         count = self._checked_count(vectors, context) - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
@@ -76,9 +76,9 @@ class NearestNeighborMixing(Component):
 class Mixing:
     """A `ColumnTransform` that multiplies a block by a matrix of shape (n', n)."""
 
-    weights: NDArray[np.floating]
+    weights: Vectors
 
-    def __call__(self, block: NDArray[np.floating]) -> NDArray[np.floating]:
+    def __call__(self, block: Vectors) -> Vectors:
         return self.weights @ block
 
     def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
@@ -136,7 +136,7 @@ class Bucketing(Component):
         buckets = -(-n // self.size)
         return buckets, min(f, buckets)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+    def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
@@ -146,7 +146,7 @@ class Bucketing(Component):
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
 
-        def means(block: NDArray[np.floating]) -> NDArray[np.floating]:
+        def means(block: Vectors) -> Vectors:
             means = np.empty((len(buckets), block.shape[1]), block.dtype)
             for mean, (first, *others) in zip(means, buckets, strict=True):
                 total = block[first].astype(np.float64)  # float32 sums of huge vectors overflow
@@ -170,7 +170,7 @@ class _Clipper(Component, ABC):
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+    def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         return by_columns(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:

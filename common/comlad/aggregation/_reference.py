@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats
+from comlad.aggregation._blocks import Floats, Vectors
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms, squared_distances_to
 from comlad.aggregation._protocol import Component, Context, NeedsHonestMajority, require_enough
@@ -39,7 +38,7 @@ class MoNNA(NeedsHonestMajority):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         trusted = vectors[trusted_row(self.trusted, context)]
         nearest = context.ascending(squared_distances_to(vectors, trusted))
@@ -74,20 +73,16 @@ class NormThresholding(Component):
 
     uses_weights = True
 
-    def kept_count(self, n: int, f: int) -> int:
-        if self.beta is None:
-            return n - f
-        return max(math.ceil((1 - self.beta) * n - 1e-9), 1)  # (1 - 0.7) * 10 is above 3
-
     def removed_count(self, n: int, f: int) -> int:
-        return n - self.kept_count(n, f)
+        if self.beta is None:
+            return f
+        return n - max(math.ceil((1 - self.beta) * n - 1e-9), 1)  # (1 - 0.7) * 10 is above 3
 
     def shortfall(self, n: int, f: int) -> str | None:
-        is_enough = n >= 1 and f >= 0 and self.kept_count(n, f) >= 1
-        return None if is_enough else self._unmet("n > f", n, f)
+        return None if f >= 0 and 0 <= self.removed_count(n, f) < n else self._unmet("n > f", n, f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
-        count = self.kept_count(self._checked_count(vectors, context), context.f)
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
+        count = (n := self._checked_count(vectors, context)) - self.removed_count(n, context.f)
         return mean_of_first(vectors, context.ascending(norms(vectors)), context.weights, count)
 
 
@@ -113,7 +108,7 @@ class FLTrust(Component):
 
     trusted: DeviceId
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         root, lengths = trusted_row(self.trusted, context), norms(vectors)
         divisors = np.where(lengths > 0, lengths, np.inf)

@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, weighted_sum
+from comlad.aggregation._blocks import Floats, Vectors, weighted_sum
 from comlad.aggregation._coordinate_wise import Median
 from comlad.aggregation._copies import as_factors, median_of, of_rows, order_statistic
 from comlad.aggregation._distances import (
@@ -66,7 +65,7 @@ class GeometricMedian(NeedsHonestMajority):
         exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
         return Median().kappa(n, f) if exact else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         if self.start == "median" or isinstance(gram, FactoredGram):
@@ -77,8 +76,7 @@ class GeometricMedian(NeedsHonestMajority):
         else:
             row, square = central_row(gram, of_rows(context.weights, rows))
         if square == 0 and self.smoothing is None:  # more than half of the vectors are equal
-            majority: NDArray[np.floating] = vectors[rows[row]]
-            return majority.astype(np.float64)
+            return np.array(vectors[rows[row]], np.float64)
         smoothing = self.smoothing or 1e-6 * math.sqrt(square)
         distances = (norms(vectors) if self.start == "zero" else np.sqrt(squares))[rows]
         copies, weights = as_factors(context.weights, len(vectors))[rows], np.zeros(len(rows))
@@ -114,7 +112,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
 
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         start, squares = median_and_squares(vectors, context.weights)
         if self.bandwidth is None:
@@ -170,7 +168,7 @@ class CenteredClipping(NeedsHonestMajority):
     uses_previous = True
     uses_weights = True
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n, dimension = self._checked_count(vectors, context), vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
         for _ in range(self.iterations):
@@ -211,7 +209,7 @@ class FABA(NeedsHonestMajority):
             return math.inf
         return (f * (1 + 2 * f / (n - 2 * f)) + math.sqrt(f)) ** 2 / (n - f)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         # Vectors whose norms overflow are the farthest from any mean, so they are removed first.
         order, gram = finite_gram(vectors, context.weights, context.rng.permutation(len(vectors)))
@@ -262,7 +260,7 @@ class CAF(NeedsHonestMajority):
             return math.inf
         return 2 * f / (n - 3 * f) * (1 + math.sqrt(2 * (n - f) / (n - 2 * f))) ** 2
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         weights = best = as_factors(context.weights, len(vectors))[rows]

@@ -2,13 +2,13 @@
 
 import itertools
 import math
+from bisect import bisect_left
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats
-from comlad.aggregation._cliques import Conflicts
+from comlad.aggregation._blocks import Floats, Vectors
 from comlad.aggregation._copies import mean_of_first, of_rows, order_statistic
 from comlad.aggregation._distances import finite_gram, squared_distances
 from comlad.aggregation._protocol import Context, NeedsHonestMajority
@@ -69,7 +69,7 @@ class MDA(NeedsHonestMajority):
             return min(8 * f**2 / size, share * (1 + math.sqrt(size)) ** 2)
         return min(18 * f**2 / size, share * (2 + math.sqrt(size)) ** 2)
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         order = context.rng.permutation(len(vectors))
         ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
@@ -90,19 +90,88 @@ def _rank(distances: Floats) -> NDArray[np.intp]:
 
 def _smallest_diameter(ranks: NDArray[np.intp], size: int, ball: NDArray[np.intp]) -> list[int]:
     """The first subset of that size, in lexicographic order, with the smallest diameter."""
-    budget = len(ranks) - size
+
+    def is_feasible(diameter: int) -> bool:
+        return Conflicts(ranks > diameter).cover(len(ranks) - size) is not None
+
     # All members of the subset are within one diameter of each other.
     low = int(np.partition(ranks, size - 1, axis=1)[:, size - 1].min())
     high = int(ranks[np.ix_(ball, ball)].max())
-    while low < high:
-        middle = (low + high) // 2
-        if Conflicts(ranks > middle).cover(budget) is None:
-            low = middle + 1
-        else:
-            high = middle
-    clique = Conflicts(ranks > low).first_clique(size)
+    diameter = bisect_left(range(high), True, low, key=is_feasible)
+    clique = Conflicts(ranks > diameter).first_clique(size)
     assert clique is not None
     return clique
+
+
+class Conflicts:
+    """The pairs of n vertices that cannot share a clique, from a symmetric n×n matrix.
+
+    A set of vertices is a clique exactly if the other vertices cover all conflicts. The search for
+    a small cover branches: a cover contains either a given vertex or every vertex that conflicts
+    with it. Sets of vertices are integer bitmasks.
+    """
+
+    def __init__(self, matrix: NDArray[np.bool_]) -> None:
+        apart = matrix & ~np.eye(len(matrix), dtype=bool)
+        rows = np.packbits(apart, axis=1, bitorder="little")
+        self._of = [int.from_bytes(row.tobytes(), "little") for row in rows]
+        self._all = (1 << len(matrix)) - 1
+
+    def cover(self, budget: int) -> int | None:
+        """A set of at most `budget` vertices that covers all conflicts; None if there is none."""
+        return self._cover(self._all, budget)
+
+    def first_clique(self, size: int) -> list[int] | None:
+        """The first clique of `size` vertices in lexicographic order; None if there is none."""
+        clique: list[int] = []
+        rest = outside = self._all
+        for vertex, conflicts in enumerate(self._of):
+            if len(clique) == size or not rest >> vertex & 1:
+                continue
+            rest ^= 1 << vertex
+            compatible = rest & ~conflicts
+            # The vertices that are not `outside` are known to complete the clique.
+            if outside >> vertex & 1:
+                spare = len(clique) + 1 + compatible.bit_count() - size
+                if (cover := self._cover(compatible, spare)) is None:
+                    continue
+                outside = cover
+            clique.append(vertex)
+            rest = compatible
+        return clique if len(clique) == size else None
+
+    def _cover(self, among: int, budget: int) -> int | None:
+        """Like `cover`, but restricted to the vertices in `among`."""
+        forced, is_reducible = 0, True
+        while is_reducible:
+            rest, degrees, is_reducible = among, {}, False
+            while rest := rest & among:
+                vertex = rest & -rest
+                rest ^= vertex
+                neighbors = self._of[vertex.bit_length() - 1] & among
+                if (degree := neighbors.bit_count()) == 0:
+                    among ^= vertex
+                elif degree > budget or degree == 1:
+                    # A vertex with more conflicts than the budget is in every cover. If a vertex
+                    # has a single conflict, some smallest cover contains its neighbor.
+                    forced |= vertex if degree > budget else neighbors
+                    among, budget, is_reducible = among & ~forced, budget - 1, True
+                else:
+                    degrees[vertex] = degree
+            if budget < 0:
+                return None
+        if not degrees:
+            return forced
+        vertex, degree = max(degrees.items(), key=lambda item: item[1])
+        if sum(degrees.values()) > 2 * budget * degree:
+            return None
+        if (cover := self._cover(among & ~vertex, budget - 1)) is not None:
+            return forced | vertex | cover
+        if degree == 2:  # only cycles remain, and all vertices of a cycle are equivalent
+            return None
+        neighbors = self._of[vertex.bit_length() - 1] & among
+        cover = self._cover(among & ~(vertex | neighbors), budget - degree)
+        return None if cover is None else forced | neighbors | cover
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +204,7 @@ class SMEA(NeedsHonestMajority):
         """
         return 4 * f / (n - 2 * f) if n > 2 * f else math.inf
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
         order, gram = finite_gram(vectors, None, context.rng.permutation(n))

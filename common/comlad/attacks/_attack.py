@@ -10,7 +10,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import ArrayLike, NDArray
 
-from comlad.aggregation import Aggregation, to_array, to_type_of
+from comlad.aggregation import Aggregation
 from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._protocol import (
     Attack,
@@ -23,6 +23,7 @@ from comlad.attacks._protocol import (
 from comlad.config import error_context, load_references, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
+from comlad.tensors import to_array, to_type_of
 
 _MANY_ROUNDS = 2**32
 

@@ -6,7 +6,7 @@ from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
 from comlad.aggregation import MDA, Context
-from comlad.aggregation._cliques import Conflicts
+from comlad.aggregation._subsets import Conflicts
 
 
 def squares(vectors: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -16,7 +16,9 @@ def test_agrees_with_sorting_by_norm(n: int, f: int, beta: float | None) -> None
 
     aggregate = rule(vectors, context(f))
 
-    assert aggregate == pytest.approx(np.mean(by_norm[: rule.kept_count(n, f)], axis=0), rel=1e-13)
+    assert aggregate == pytest.approx(
+        np.mean(by_norm[: n - rule.removed_count(n, f)], axis=0), rel=1e-13
+    )
 
 
 def test_drops_the_longest() -> None:
@@ -38,7 +40,7 @@ def test_drops_the_longest() -> None:
     ],
 )
 def test_keeps_this_many_vectors(beta: float | None, n: int, f: int, count: int) -> None:
-    assert NormThresholding(beta).kept_count(n, f) == count
+    assert n - NormThresholding(beta).removed_count(n, f) == count
 
 
 def test_breaks_ties_at_random() -> None:

@@ -37,7 +37,7 @@ def claims_robustness(table: dict[str, Any], n: int, f: int) -> bool:
     if isinstance(rule, TrimmedMean | Phocas):
         return TrimmedMean(rule.trim).removed_count(n, f) >= f
     if isinstance(rule, NormThresholding):
-        return rule.kept_count(n, f) <= n - f
+        return rule.removed_count(n, f) >= f
     if isinstance(rule, MultiKrum) and (rule.select or 0) > n - f:
         return False
     return table["kind"] not in UNDEFENDED and works_for(Aggregation(rule), n, f)

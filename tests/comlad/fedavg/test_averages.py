@@ -6,7 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.aggregation import Metrics, common_metrics, trimmed_averages
+from comlad.aggregation import trimmed_averages
+from comlad.fedavg import Metrics, common_metrics
 
 
 @pytest.mark.parametrize(
