@@ -9,17 +9,12 @@ from comlad.attacks._adaptive import (
     ClassSwap,
     Lone,
     ModelNegation,
+    PartialCorruption,
     QuantizerRange,
     SelectiveOmission,
+    WrongTask,
 )
 from comlad.attacks._attack import AttackState, attack
-from comlad.attacks._backdoor import (
-    Backdoor,
-    BoundedBackdoor,
-    DistributedBackdoor,
-    ModelReplacement,
-    ToleranceBackdoor,
-)
 from comlad.attacks._faults import (
     BitFlip,
     Constant,
@@ -38,6 +33,14 @@ from comlad.attacks._optimal import (
     OptimalInnerProductManipulation,
     Shift,
 )
+from comlad.attacks._poisoning import (
+    Backdoor,
+    BoundedBackdoor,
+    DistributedBackdoor,
+    LabelFlip,
+    ModelReplacement,
+    ToleranceBackdoor,
+)
 from comlad.attacks._protocol import (
     Attack,
     ChecksDevices,
@@ -54,7 +57,6 @@ from comlad.attacks._reversed import (
     SignFlip,
 )
 from comlad.attacks._schedule import Schedule
-from comlad.attacks._wrong_data import LabelFlip, PartialCorruption, WrongTask
 from comlad.config import Registry
 
 __all__ = [

@@ -1,14 +1,14 @@
-"""Adaptive attacks that exploit one feature of a run: clipping, audits or compression."""
+"""Adaptive attacks that exploit one feature of a run: clipping, audits, compression or coding."""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.attacks._poisoning import LabelFlip, without_local_steps
 from comlad.attacks._protocol import Gain, Vector, View
-from comlad.attacks._wrong_data import LabelFlip
 from comlad.compression import (
     ChunkQuantization,
     Draws,
@@ -18,7 +18,7 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import Decay, Fraction, PositiveFloat, PositiveInt, Validated, require
+from comlad.config import Decay, FiniteFloat, Fraction, PositiveFloat, PositiveInt, Validated
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.problems import Objective
@@ -107,7 +107,7 @@ class ClassSwap(_NormBounded):
 
 
 @dataclass(frozen=True, slots=True)
-class SelectiveOmission:
+class SelectiveOmission(Validated):
     """Send honest updates, but skip rounds in which the assigned data is mostly of certain classes.
 
     No reply is wrong, so no audit fails, but the model sees these classes less often. Networked
@@ -119,12 +119,9 @@ class SelectiveOmission:
         classes: The labels to suppress. If the problem has no labels, the numbers of the subsets.
     """
 
-    classes: tuple[int, ...] = (1, 3, 8, 9)
+    classes: Annotated[tuple[int, ...], bool, "must name at least one class"] = (1, 3, 8, 9)
 
     uses_gradients = True  # it reads the labels
-
-    def __post_init__(self) -> None:
-        require(bool(self.classes), "classes", [], "must name at least one class")
 
     def __call__(self, view: View) -> Vector | None:
         data: Any = without_local_steps(view.objective)
@@ -135,14 +132,8 @@ class SelectiveOmission:
         return None if np.isin(labels, self.classes).mean() >= 0.5 else view.honest
 
 
-def without_local_steps(objective: Objective) -> Objective:
-    """The problem's own objective, even if the view's objective returns local updates."""
-    return getattr(objective, "base", objective)
-
-
 def _mean_gradient(objective: Objective, model: Vector, view: View) -> Vector:
-    mean: Vector = objective.gradients(model, np.arange(view.device_count)).mean(axis=0)
-    return mean
+    return np.asarray(objective.gradients(model, np.arange(view.device_count)).mean(axis=0))
 
 
 def _with_norm(vector: Vector, norm: float) -> Vector:
@@ -233,3 +224,59 @@ class QuantizerRange(Validated):
         with suppress(MessageError):  # the server will reject it, so the values do not matter
             values = quantizer.read(data, b"", len(values), None).values
         return replace(payload, values=values, value_bytes=data)
+
+
+@dataclass(frozen=True, slots=True)
+class WrongTask:
+    """A valid coded vector that belongs to another device's task.
+
+    Only a comparison with the assigned task can detect it.
+
+    Attacker knowledge: the vectors of all honest devices; for "next", the next task's subsets.
+
+    Args:
+        choose: "farthest" sends the honest vector that is farthest from the honest mean; "next"
+            sends the vector of the task after the device's own.
+    """
+
+    choose: Literal["farthest", "next"] = "farthest"
+
+    @property
+    def uses_honest_vectors(self) -> bool:
+        return self.choose == "farthest"
+
+    @property
+    def uses_gradients(self) -> bool:
+        return self.choose == "next"
+
+    def __call__(self, view: View) -> Vector:
+        if self.choose == "next":
+            return view.coded_gradient((view.task + 1) % view.device_count)
+        honest = view.honest_vectors
+        return honest[int(honest.squared_distances.argmax())]
+
+
+@dataclass(frozen=True, slots=True)
+class PartialCorruption(Validated):
+    """The coded vector with one of its d gradients corrupted.
+
+    One randomly chosen gradient is scaled before encoding. With d = 1, this scales the whole
+    vector.
+
+    Attacker knowledge: its own gradients.
+
+    Args:
+        factor: The multiplier of the corrupted gradient.
+    """
+
+    factor: FiniteFloat = -2.0
+
+    uses_gradients = True
+
+    def no_effect(self, devices: int, rounds: int) -> str | None:
+        return None if self.factor != 1 else "factor = 1 sends the honest vector; try factor = -2"
+
+    def __call__(self, view: View) -> Vector:
+        weights = np.ones(len(view.subsets))
+        weights[view.rng.integers(len(weights))] = self.factor
+        return view.coded_gradient(view.task, weights=weights)

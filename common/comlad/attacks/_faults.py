@@ -1,10 +1,9 @@
 """Device and network faults: crashes, stale messages, bit errors, constants and noise."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.attacks._protocol import Vector, View
 from comlad.config import (
@@ -116,15 +115,12 @@ class BitFlip(Validated):
     rate: Fraction = 1.0
 
     def __call__(self, view: View) -> Vector:
-        width = len(view.honest)
+        width, dtype = len(view.honest), view.honest.dtype
         changed = view.rng.random(width) < self.rate
-        sign = self.bit == "sign"
-        dtype = view.honest.dtype
         unsigned, size = np.dtype(f"u{dtype.itemsize}"), 8 * dtype.itemsize
-        bits = np.full(width, size - 1) if sign else view.rng.integers(size, size=width)
-        masks = np.left_shift(unsigned.type(1), bits.astype(unsigned)) * changed
-        flipped: NDArray[Any] = view.honest.view(unsigned) ^ masks
-        return flipped.view(dtype)
+        bits = np.array([size - 1]) if self.bit == "sign" else view.rng.integers(size, size=width)
+        masks = changed.astype(unsigned) << bits.astype(unsigned)
+        return np.asarray(view.honest.view(unsigned) ^ masks).view(dtype)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,8 +191,6 @@ class Gaussian(Validated):
 
     def __call__(self, view: View) -> Vector:
         own = view.honest
-        scale = self.deviation
-        if self.relative:
-            scale *= float(np.sqrt((own**2).mean()))
-        noise = scale * view.rng.standard_normal(len(own))
+        unit = float(np.sqrt((own**2).mean())) if self.relative else 1.0
+        noise = self.deviation * unit * view.rng.standard_normal(len(own))
         return noise if self.around == "zero" else own + noise

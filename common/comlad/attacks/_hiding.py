@@ -1,9 +1,8 @@
 """Attacks that hide among the honest vectors: they perturb their mean, or copy one of them."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -22,8 +21,6 @@ from comlad.estimators import StateVectors
 
 # The precision of γ in the paper's released code.
 _PRECISION = 1e-5
-
-_Predicate = Callable[[float], Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +60,7 @@ class ALittleIsEnough(Validated):
         honest, n, z = view.honest_vectors, view.participants or view.device_count, self.z
         if z is None:
             z = largest_z(n, n - len(honest.vectors) if self.f is None else self.f)
-        signed = -z if self.direction == "minus" else z
-        return honest.mean + signed * honest.deviation
+        return honest.mean + (-z if self.direction == "minus" else z) * honest.deviation
 
 
 def largest_z(n: int, f: int) -> float:
@@ -107,18 +103,16 @@ class MinMax(Validated):
             p = -np.sign(honest.mean) if self.direction == "sign" else -unit(honest.mean)
         if not p @ p > 0:
             return honest.mean
-        largest, is_allowed = self._bound(honest, p)
-        gamma = largest if self.start is None else _search(is_allowed, self.start)
+        largest = self._largest_gamma(honest, p)
+        gamma = largest if self.start is None else _search(largest, self.start)
         return honest.mean + gamma * p
 
-    def _bound(self, honest: HonestVectors, p: Vector) -> tuple[float, _Predicate]:
-        """The largest allowed γ, and a predicate that tests a given γ."""
+    def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
         # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
         squares, along, p_squared = honest.gram.diagonal(), honest.project(p), float(p @ p)
         largest = (squares[:, None] + squares - 2 * honest.gram).max()
         roots = along + np.sqrt(along**2 + p_squared * np.maximum(largest - squares, 0))
-        gamma = float(roots.min()) / p_squared
-        return gamma, lambda g: (squares - 2 * g * along + g * g * p_squared).max() <= largest
+        return float(roots.min()) / p_squared
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,23 +124,18 @@ class MinSum(MinMax):
     Attacker knowledge: the vectors of all honest devices.
     """
 
-    def _bound(self, honest: HonestVectors, p: Vector) -> tuple[float, _Predicate]:
+    def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
         # After subtracting Σ_i ‖c_i − M‖² and dividing by H, this is γ²‖p‖² ≤ max_i ‖c_i − M‖².
-        largest, p_squared = honest.squared_distances.max(), float(p @ p)
-        return float(np.sqrt(largest / p_squared)), lambda g: g * g * p_squared <= largest
+        return float(np.sqrt(honest.squared_distances.max() / float(p @ p)))
 
 
-@np.errstate(over="ignore", invalid="ignore")
-def _search(is_allowed: _Predicate, start: float) -> float:
-    """Run Algorithm 1 of the paper, and return the last allowed γ, or 0 if there is none.
-
-    `is_allowed` must square γ as γ * γ, because γ ** 2 raises on overflow.
-    """
+def _search(largest: float, start: float) -> float:
+    """Run Algorithm 1 of the paper, and return the last γ ≤ `largest`, or 0 if there is none."""
     gamma = step = start
     best = 0.0
     while step > _PRECISION:  # the paper tests |best − γ|, which rounding can keep too large
         step /= 2
-        if is_allowed(gamma):
+        if gamma <= largest:
             best = gamma
             gamma += step
         else:
@@ -178,8 +167,7 @@ class Mimic(Validated):
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        z = self.next_state(view)["direction"]
-        honest = view.honest_vectors
+        honest, z = view.honest_vectors, self.next_state(view)["direction"]
         return honest[honest.cached((self, "row", id(z)), lambda: honest.project(z).argmax())]
 
     def next_state(self, view: View) -> StateVectors:

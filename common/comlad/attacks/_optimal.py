@@ -9,8 +9,8 @@ import numpy as np
 from numpy.random import Generator, Philox
 
 from comlad.aggregation import Aggregation, Context
-from comlad.attacks._backdoor import Backdoor
 from comlad.attacks._honest_vectors import HonestVectors, unit
+from comlad.attacks._poisoning import Backdoor
 from comlad.attacks._protocol import Vector, View
 from comlad.config import (
     FiniteFloat,
@@ -70,9 +70,8 @@ class _OptimalAttack(_KnowsAggregator, ABC):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.f == 0:
             return "f = 0 searches without any Byzantine vector; use at least 1"
-        if self.evaluations == 1:
-            return "evaluations = 1 tries only the factor 0; use at least 2"
-        return None
+        reason = "evaluations = 1 tries only the factor 0; use at least 2"
+        return reason if self.evaluations == 1 else None
 
     def __call__(self, view: View) -> Vector:
         return view.honest_vectors.cached(self, lambda: self._worst(view))

@@ -79,10 +79,7 @@ class View:
         return self.objective if self.load_objective is None else self.load_objective()
 
     def coded_gradient(
-        self,
-        task: int,
-        model: Vector | None = None,
-        weights: Vector | None = None,
+        self, task: int, model: Vector | None = None, weights: Vector | None = None
     ) -> Vector:
         """Compute the coded gradient of a task, shape (width,), from its d gradients.
 
@@ -95,8 +92,7 @@ class View:
         Raises:
             ConfigError: The task belongs to another device, and its subsets are unknown.
         """
-        tasks = np.array([task], np.intp)
-        subsets, objective = self.subsets, self.objective
+        tasks, subsets, objective = np.array([task], np.intp), self.subsets, self.objective
         if task != self.task:
             if self.permutation is None:
                 raise ConfigError(

@@ -1,13 +1,33 @@
-"""Backdoor attacks: keep the model accurate, but control its prediction if a trigger is present."""
+"""Data poisoning: flipped labels, and backdoors, which control the prediction for a trigger."""
 
 from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.attacks._adaptive import without_local_steps
 from comlad.attacks._protocol import Vector, View
 from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
-from comlad.problems import Objective, Trigger, rounding_bound
+from comlad.errors import ConfigError
+from comlad.problems import LabelledObjective, Objective, Trigger, rounding_bound
+
+
+@dataclass(frozen=True, slots=True)
+class LabelFlip:
+    """Honest training on flipped labels (data poisoning).
+
+    As in Karimireddy et al., ICML 2021, label y becomes K − 1 − y, where K is the number of
+    classes. Regression targets and ±1 labels are negated. The estimator's state, such as momentum,
+    is also computed from the flipped labels.
+
+    Attacker knowledge: the data of its own subsets.
+    """
+
+    def poisoned(self, objective: Objective) -> Objective:
+        if not isinstance(objective, LabelledObjective):
+            raise ConfigError("the attack requires a problem with labels", code="conflict")
+        return objective.with_flipped_labels()
+
+    def __call__(self, view: View) -> Vector:
+        return view.honest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,9 +53,9 @@ class Backdoor(Validated):
             object.__setattr__(self, "trigger", Trigger())
 
     def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
-        """The objective of the attacker with this rank among all `attackers`, in order of id."""
+        """The poisoned objective; `divides_trigger` selects part `rank` of `attackers` parts."""
         assert self.trigger is not None
-        return self.trigger.poisoned(objective, self.fraction)
+        return self.trigger.poisoned(objective, self.fraction, rank, attackers)
 
     def __call__(self, view: View) -> Vector:
         return view.honest
@@ -60,8 +80,7 @@ class ModelReplacement(Backdoor):
     f: NonNegativeInt | None = None
 
     def __call__(self, view: View) -> Vector:
-        boost = self.boost or view.device_count / (self.f or 1)
-        return boost * view.honest
+        return (self.boost or view.device_count / (self.f or 1)) * view.honest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,10 +99,6 @@ class DistributedBackdoor(Backdoor):
     boost: PositiveFloat = 1.0
 
     divides_trigger = True
-
-    def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
-        assert self.trigger is not None
-        return self.trigger.poisoned(objective, self.fraction, rank, attackers)
 
     def __call__(self, view: View) -> Vector:
         return self.boost * view.honest
@@ -141,3 +156,8 @@ class ToleranceBackdoor(Validated):
         bound = rounding_bound(clean, view.samples[0].shape[-1] if view.samples else None)
         shift = self.size * bound * float(np.abs(view.honest).max())
         return view.honest + shift * np.resize(np.sign(wanted), len(view.honest))
+
+
+def without_local_steps(objective: Objective) -> Objective:
+    """The problem's own objective, even if the view's objective returns local updates."""
+    return getattr(objective, "base", objective)
