@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -54,11 +53,8 @@ class Cyclic(Validated):
         return rng.permutation(devices), rng.permutation(devices)
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
-        subsets = permutation.take(_columns(len(permutation), self.load).take(tasks, axis=0))
-        if self.load > 1:
-            # With d = N, sorting makes all honest vectors bitwise identical.
-            subsets.sort()
-        return subsets
+        subsets = permutation.take(tasks[:, None] + np.arange(self.load), mode="wrap")
+        return np.sort(subsets)  # with d = N, this makes all honest vectors bitwise identical
 
     def encode(
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
@@ -94,9 +90,3 @@ def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indi
         subsets = {(device + j) % count for device in devices for j in range(coding.load)}
         return np.array(sorted(subsets), np.intp)
     return np.arange(count)
-
-
-@lru_cache(maxsize=2)  # the same in every round
-def _columns(devices: int, load: int) -> Indices:
-    """The columns of the ones in each row of the task matrix, shape (N, d)."""
-    return (np.arange(devices)[:, None] + np.arange(load)) % devices

@@ -182,8 +182,7 @@ class DracoCyclic(Draco):
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         """The subsets of each task, in the order of the weights."""
-        columns = (tasks[:, None] + np.arange(self.load)) % len(permutation)
-        return np.asarray(permutation[columns])
+        return permutation.take(tasks[:, None] + np.arange(self.load), mode="wrap")
 
     def encode(
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int

@@ -78,7 +78,7 @@ class ReceivedRows:
     def explained_by_rounding(self, fit: CodewordFit) -> RowIndices:
         """The excluded rows of a fit that are about as close to its codeword as honest ones."""
         close = fit.excluded[self.deviations(fit) <= _PROJECTION_SLACK * self.max_distance]
-        return np.setdiff1d(close, self.erased) if len(close) else close
+        return np.setdiff1d(close, self.erased)
 
     def fit_without(self, excluded: RowIndices) -> CodewordFit | None:
         """Fit a codeword to the remaining rows; None if no codeword is close enough."""
@@ -134,8 +134,6 @@ def scale_rows(
     """
     sizes = np.maximum(np.abs(rows.real).max(axis=1), np.abs(rows.imag).max(axis=1))
     erased = np.union1d(missing, np.flatnonzero(~np.isfinite(sizes)))
-    if len(erased) >= code.parities:
-        return None
     sizes[erased] = 0
     # The largest `max_errors` rows can all be erroneous. The next one is honest, or no larger
     # than an honest one.

@@ -7,8 +7,6 @@ from importlib import import_module
 from math import sqrt
 from typing import Any
 
-from numpy.typing import NDArray
-
 from comlad.config import (
     NEEDS_PYTORCH,
     Decay,
@@ -21,9 +19,7 @@ from comlad.config import (
     write_fields,
 )
 from comlad.errors import ConfigError
-from comlad.steps._protocol import blocks
-
-Vector = NDArray[Any]  # with the objective's dtype
+from comlad.steps._protocol import Vector, blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,16 +92,14 @@ class LocalAdamW(Optimizer):
     beta2: Decay = 0.999
     epsilon: PositiveFloat = 1e-8
 
+    moment_names = "first_moment", "second_moment"
+
     def load(self) -> None:
         try:
             import_module("torch")
         except ModuleNotFoundError as error:
             message = f'the local optimizer "adamw" {NEEDS_PYTORCH}'
             raise ConfigError(message, key="local.optimizer", code="not-installed") from error
-
-    @property
-    def moment_names(self) -> tuple[str, ...]:
-        return "first_moment", "second_moment"
 
     def _update(
         self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float

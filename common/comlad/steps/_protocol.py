@@ -1,13 +1,11 @@
 """The interface of the server's optimizer step."""
 
 from collections.abc import Iterator, Mapping
-from typing import Protocol, Self, runtime_checkable
+from typing import Any, Protocol, Self, runtime_checkable
 
-import numpy as np
 from numpy.typing import NDArray
 
-Vector = NDArray[np.float64]
-
+Vector = NDArray[Any]  # with the model's dtype
 # The named arrays that a step keeps between rounds, such as its momentum.
 StepState = Mapping[str, Vector]
 # The number of coordinates that a step updates at a time, so that temporaries stay in the cache.

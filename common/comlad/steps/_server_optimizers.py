@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 from math import cos, pi, sqrt
-from typing import Self
+from typing import Annotated, Self
 
 import numpy as np
 
@@ -17,6 +17,7 @@ ENDED_SCHEDULE = (
 )
 _MOMENTUM = "momentum"  # m
 _MEAN, _SQUARES, _COUNT = "mean", "squares", "count"  # m, v, k
+_Milestones = Annotated[tuple[int, ...], lambda x: min(x, default=1) >= 1, "must all be at least 1"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,15 +36,13 @@ class ScheduledStep(Validated):
 
     learning_rate: PositiveFloat
     decay: NonNegativeFloat = 0.0
-    milestones: tuple[int, ...] = ()
+    milestones: _Milestones = ()
     factor: PositiveFloat = 0.1
     cosine: bool | int = False
     warmup: NonNegativeInt = 0
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        first = min(self.milestones, default=1)
-        require(first >= 1, "milestones", list(self.milestones), "must all be at least 1")
         requirement = "must be true, false or a positive number of rounds"
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
 
@@ -108,9 +107,6 @@ class Sgd(ScheduledStep):
     ) -> tuple[Vector, StepState]:
         """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
         rate, momentum = self.rate(round), self.momentum
-        if self.is_plain and out is None:
-            step = rate * aggregate
-            return np.subtract(model, step, out=step), {}
         new_model = recycled(len(model), model.dtype) if out is None else out
         new_state = {_MOMENTUM: recycled(len(model), model.dtype)} if momentum else {}
         for block in blocks(model.size):
@@ -173,10 +169,7 @@ class Adam(ScheduledStep):
             m += (1 - self.beta1) * gradient
             v = np.multiply(self.beta2, last_squares[block], out=squares[block])
             v += (1 - self.beta2) * gradient * gradient
-            step = np.sqrt(v)
-            step += epsilon
-            np.divide(m, step, out=step)
-            step *= scale
+            step = m / (np.sqrt(v) + epsilon) * scale
             if self.weight_decay:
                 step += rate * self.weight_decay * model[block]
             np.subtract(model[block], step, out=new_model[block])
