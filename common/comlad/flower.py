@@ -134,7 +134,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         """The next model, or None if it does not change, and the metrics."""
         if self._model is None or not self._training.sampled:
             return None, None
-        self._check_replies(self._training, server_round, replies, self._model)
+        self._check_replies(self._training, server_round, replies)
         arrays = self._training.next_model(self._model)
         record = arrays and ArrayRecord({name: Array(array) for name, array in arrays.items()})
         return record, self._average_metrics(self._training)
@@ -148,13 +148,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         return self._average_metrics(self._evaluation)
 
     def _check_replies(
-        self,
-        averaging: RobustAveraging,
-        server_round: int,
-        replies: Iterable[Message],
-        model: GlobalModel | None = None,
+        self, averaging: RobustAveraging, server_round: int, replies: Iterable[Message]
     ) -> None:
-        """Accept or reject each reply; if a model is given, the reply's arrays must match it."""
         self._round = server_round
         for reply in replies:
             node = reply.metadata.src_node_id
@@ -162,15 +157,14 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
                 self._warn(f"node {node} failed: {quoted(str(reply.error.reason))}")
                 continue
             try:
-                self._accept(averaging, node, reply.content, model)
+                self._accept(averaging, node, reply.content)
             except MessageError as error:
                 averaging.reject(node, error)
         counts = server_round, len(averaging.accepted), len(averaging.sampled)
         logger.info("round %d: %d of %d replies accepted", *counts)
 
-    def _accept(
-        self, averaging: RobustAveraging, node: int, content: RecordDict, model: GlobalModel | None
-    ) -> None:
+    def _accept(self, averaging: RobustAveraging, node: int, content: RecordDict) -> None:
+        model = self._model if averaging is self._training else None
         metrics, trained = dict(_only(content.metric_records, "MetricRecord")), None
         reported = metrics.pop(self.weighted_by_key, None)
         if self.samples and model is None:  # test sample counts are not certified

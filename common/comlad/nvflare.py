@@ -1,4 +1,4 @@
-"""An NVFlare `ModelAggregator` with a robust aggregator in place of the average."""
+"""A robust aggregator for the FedAvg recipes of NVIDIA FLARE."""
 
 import logging
 from collections.abc import Mapping
@@ -7,19 +7,28 @@ from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
-from nvflare.apis.dxo import from_shareable
-from nvflare.apis.fl_constant import FLMetaKey
-from nvflare.apis.fl_context import FLContext
-from nvflare.app_common.abstract.fl_model import FLModel, ParamsType
-from nvflare.app_common.aggregators.model_aggregator import ModelAggregator
-from nvflare.app_common.app_constant import AppConstants
-from nvflare.app_common.app_event_type import AppEventType
 
 from comlad.aggregation import Aggregation, Aggregator, UsesTrustedDevice
 from comlad.config import require
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
 from comlad.tensors import BUFFERS
+
+try:
+    from nvflare.apis.dxo import from_shareable
+    from nvflare.apis.fl_constant import FLMetaKey
+    from nvflare.apis.fl_context import FLContext
+    from nvflare.app_common.abstract.fl_model import FLModel, ParamsType
+    from nvflare.app_common.aggregators.model_aggregator import ModelAggregator
+    from nvflare.app_common.app_constant import AppConstants
+    from nvflare.app_common.app_event_type import AppEventType
+except ModuleNotFoundError as error:
+    if (error.name or "").partition(".")[0] != "nvflare":
+        raise
+    message = f"{error}: comlad.nvflare requires NVFlare; run pip install nvflare"
+    raise ModuleNotFoundError(message, name=error.name) from error
+
+__all__ = ["RobustAggregator"]
 
 # A child of NVFlare's logger, so that these lines appear in NVFlare's log.
 logger = logging.getLogger("nvflare.comlad")
@@ -28,7 +37,7 @@ logger = logging.getLogger("nvflare.comlad")
 class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no types here
     """One of comlad's robust aggregators in place of the average in NVFlare's FedAvg.
 
-        RobustAggregator("median", f=1)
+        FedAvgRecipe(..., aggregator=RobustAggregator("median", f=1), key_metric="")
         RobustAggregator("trimmed-mean", f=0.2, samples={"site-1": 752, "site-2": 255, …})
 
     The aggregator receives each client's parameters minus the global ones, whether clients send
