@@ -22,17 +22,10 @@ from typing import Any, Protocol, get_args
 
 import numpy as np
 from reply_samples import reply_to, round_to, welcome_to
-from samples import (
-    first_plan,
-    payloads_for,
-    permutation_of,
-    rejections_of,
-    replies_to,
-    small,
-)
+from samples import first_plan, payloads_for, permutation_of, rejections_of, replies_to, small
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
-from comlad.compression import ValueType
+from comlad.compression._float_types import ValueType
 from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared

@@ -1,9 +1,15 @@
 """Compressors C(·) for the updates that devices send, and their wire formats."""
 
-from comlad.compression._chain import Chain, chain_compressors, chain_stages, keep_for_bits
+from comlad.compression._chain import (
+    Chain,
+    chain_compressors,
+    chain_stages,
+    exact_stages,
+    keep_for_bits,
+)
 from comlad.compression._chunk_quantization import ChunkQuantization
-from comlad.compression._float_types import Identity, Natural, ValueType
-from comlad.compression._payload import Buffer, Payload, all_values, write_all
+from comlad.compression._float_types import Identity, Natural
+from comlad.compression._payload import Buffer, Payload
 from comlad.compression._protocol import (
     Compressor,
     Draws,
@@ -20,7 +26,7 @@ from comlad.compression._protocol import (
 from comlad.compression._quantizers import Qsgd, ScaledSign, StochasticQuantization, TernGrad
 from comlad.compression._random_sparsification import RandomSparsification, RoundRobin
 from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
-from comlad.compression._top_k import TopK
+from comlad.compression._sparsity import TopK
 from comlad.config import Registry
 
 __all__ = [
@@ -43,13 +49,12 @@ __all__ = [
     "SupportsMask",
     "TernGrad",
     "TopK",
-    "ValueType",
-    "all_values",
     "chain_compressors",
     "chain_stages",
     "compress_all",
     "decode_indices",
     "encode_indices",
+    "exact_stages",
     "keep_for_bits",
     "mask_for",
     "mask_scope",
@@ -57,7 +62,6 @@ __all__ = [
     "max_index_bytes",
     "preserved_structure",
     "read_all",
-    "write_all",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

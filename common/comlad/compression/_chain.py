@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, cast
 
@@ -10,11 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES, Identity
-from comlad.compression._payload import Buffer, Indices, Message, Payload, SparseBatch
+from comlad.compression._payload import Buffer, Indices, Message, Payload
 from comlad.compression._protocol import (
     Compressor,
     Draws,
     HasErrorBounds,
+    Masks,
     MaskScope,
     Preserved,
     Sparsifier,
@@ -25,7 +26,7 @@ from comlad.compression._protocol import (
     preserved_structure,
 )
 from comlad.compression._rice import mean_index_bits
-from comlad.compression._sparsity import BaseSparsifier, DataIndependentSparsifier, read_all_indices
+from comlad.compression._sparsity import BaseSparsifier, read_all_indices
 from comlad.config import error_context, invalid, require
 from comlad.errors import ConfigError
 
@@ -78,9 +79,8 @@ class Chain:
     def compress_batch(
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
-        if is_batched(self.first, "compress"):
-            first = cast("DataIndependentSparsifier", self.first)
-            return first.compress_batch(vectors, draws, self._compress_values)
+        if isinstance(self.first, BaseSparsifier) and is_batched(self.first, "compress"):
+            return self.first.compress_batch(vectors, draws, self._compress_values)
         sparse = map(self.first.compress, vectors, draws)  # lazy, to keep the order of draws
         return list(map(self._compress_values, sparse, draws))
 
@@ -98,16 +98,14 @@ class Chain:
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
-    def read_batch(
-        self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
-    ) -> SparseBatch:
+    def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
         count = self.first.kept_count(dimension)
-        values, codes = zip(*messages, strict=True)
+        values, codes = zip(*sent, strict=True)
         dense = [self.second.read(data, b"", count, None).values for data in values]
         kept = read_all_indices(self.first, codes, dimension, masks)
         for numbers in dense:
             Payload(numbers, b"").check(count)
-        return SparseBatch(dense, values, kept, codes)
+        return list(map(Payload, dense, values, kept, codes))
 
     def max_bytes(self, dimension: int) -> int:
         values = self.second.max_bytes(self.first.kept_count(dimension))
@@ -166,6 +164,17 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
     if isinstance(compressor, Chain):
         return compressor.first, compressor.second
     return (compressor,)
+
+
+def exact_stages(compressor: Compressor, dimension: int) -> list[Compressor]:
+    """The stages of a compressor, with `keep` as a number of coordinates.
+
+    Devices in other languages may round a fraction differently, or confuse 1.0 (all) with 1.
+    """
+    first, *second = chain_stages(compressor)
+    if isinstance(first, BaseSparsifier):
+        first = replace(cast("Any", first), keep=first.kept_count(dimension))
+    return [first, *second]
 
 
 def keep_for_bits(bits: float, compressor: Compressor) -> float:

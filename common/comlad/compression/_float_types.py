@@ -6,7 +6,7 @@ unbiased. Representable values stay unchanged, except that −0 becomes 0. Each 
 random number. The computation is exact, except that probabilities are multiples of 2^-53.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import frexp, isfinite, ldexp
 from typing import Any, Literal
 
@@ -14,15 +14,10 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._packing import largest_magnitude, pack_codes, unpack_codes
 from comlad.compression._payload import Buffer, Payload, malformed, not_finite
-from comlad.compression._protocol import Draws, Preserved, Quantizer
+from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._quantizers import Quantizer, largest_magnitude, pack_codes, unpack_codes
 
-# For `Natural`: the number of sign and exponent bits, the smallest exponent and the largest one.
-_FORMATS: dict[str, tuple[int, int, int]] = {
-    "float32": (9, -126, 127),
-    "float64": (12, -1022, 1023),
-}
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]
 TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 
@@ -46,12 +41,6 @@ class Identity(Quantizer):
 
     dtype: ValueType | None = None
 
-    def with_type(self, dtype: "np.dtype[Any]") -> "Identity":
-        """This compressor, with `dtype` as the default for its float type."""
-        if self.dtype is not None:
-            return self
-        return replace(self, dtype="float32" if dtype == np.float32 else "float64")
-
     @property
     def preserves(self) -> Preserved:
         return FLOAT_TYPES[self.dtype or "float64"].preserves
@@ -67,9 +56,6 @@ class Identity(Quantizer):
 
     def delta(self, dimension: int) -> float:
         return FLOAT_TYPES[self.dtype or "float64"].delta
-
-    def alpha(self, dimension: int) -> float:
-        return 1 - self.delta(dimension)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +78,7 @@ class Natural(Quantizer):
     dtype: Literal["float32", "float64"] = "float32"
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        _, smallest, largest = _FORMATS[self.dtype]
+        smallest, largest = np.finfo(self.dtype).minexp, np.finfo(self.dtype).maxexp - 1
         magnitudes = np.abs(vector.astype(np.float64, copy=False))
         too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
         magnitudes[too_large] = 0
@@ -121,7 +107,7 @@ class Natural(Quantizer):
 
     @property
     def _width(self) -> int:
-        return _FORMATS[self.dtype][0]
+        return 1 + np.finfo(self.dtype).nexp  # the sign and the exponent
 
 
 class _Floats:

@@ -1,6 +1,5 @@
 """A compressed vector, both as numbers and as the bytes that are sent."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,8 +14,6 @@ Buffer = bytes | memoryview
 Message = tuple[Buffer, bytes]
 # Coordinate indices: strictly ascending, from 0 to Q − 1.
 Indices = NDArray[np.int64]
-# n arrays of length k: a matrix of shape (n, k), or a list, for example of one shared mask.
-Rows = NDArray[Any] | Sequence[NDArray[Any]]
 
 
 @dataclass(slots=True, eq=False)  # not frozen: that would slow down compressing short vectors
@@ -56,46 +53,6 @@ class Payload:
             row.fill(0)
             # Casting during the assignment takes up to four times as long.
             row[self.indices] = self.values.astype(row.dtype, copy=False)
-
-
-@dataclass(slots=True, eq=False)
-class SparseBatch(Sequence[Payload]):
-    """Sparse payloads with k values each, stored field by field; `Payload`s are made on demand."""
-
-    values: Rows
-    value_bytes: Sequence[Buffer]
-    indices: Rows
-    index_bytes: Sequence[bytes]
-
-    def __len__(self) -> int:
-        return len(self.values)
-
-    def __getitem__(self, i: int) -> Payload:  # type: ignore[override]  # slices are not needed
-        return Payload(self.values[i], self.value_bytes[i], self.indices[i], self.index_bytes[i])
-
-
-def all_values(payloads: Sequence[Payload]) -> NDArray[Any]:
-    """The values of all payloads in one flat array. A single payload's values are not copied."""
-    if isinstance(payloads, SparseBatch):
-        return as_matrix(payloads.values).ravel()
-    values = [payload.values for payload in payloads]
-    return values[0] if len(values) == 1 else np.concatenate(values)
-
-
-def write_all(payloads: Sequence[Payload], matrix: NDArray[Any], rows: Sequence[int]) -> None:
-    """Write the dense vector of each payload into its row of a matrix."""
-    if isinstance(payloads, SparseBatch) and len(rows) > 1:
-        column = np.array(rows)[:, None]
-        matrix[column] = 0
-        matrix[column, as_matrix(payloads.indices)] = as_matrix(payloads.values)
-    else:
-        for index, row in enumerate(rows):
-            payloads[index].write_to(matrix[row])
-
-
-def as_matrix(rows: Rows) -> NDArray[Any]:
-    """Stack rows of equal length. A single row, which may be very long, is not copied."""
-    return np.asarray(rows[0])[None] if len(rows) == 1 else np.asarray(rows)
 
 
 def check_indices(indices: Indices, count: int, dimension: int) -> None:

@@ -1,28 +1,29 @@
 """The compressor interface, its optional extensions, and the functions that call compressors."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from functools import cache
-from itertools import chain
+from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Indices, Message, Payload, wrong_size
-from comlad.config import Validated, replaces_only
+from comlad.compression._payload import Buffer, Indices, Message, Payload
+from comlad.config import replaces_only
 
+# For each message, the coordinates that the server chose, if it did.
+Masks = Sequence[Indices | None]
 # The server chooses the kept coordinates: never, for each device, or once for the whole round.
 MaskScope = Literal["none", "device", "round"]
 # The structure that compression preserves within a round: "equality" if equal vectors give equal
 # payloads, "linearity" if C is the same linear map, in float64, for all devices.
 Preserved = Literal["nothing", "equality", "linearity"]
 
-# A batch has at most this many coordinates in total, so that its temporaries stay small.
+# At most this many coordinates are compressed at once, so that temporaries stay small.
 _BATCH_COORDINATES = 2**16
 
 
+@dataclass(slots=True, eq=False)
 class Draws:
     """The source of randomness for compressing one vector.
 
@@ -36,16 +37,14 @@ class Draws:
             compressor uses a mask.
     """
 
-    __slots__ = ("_generator", "_rng", "mask_key")
-
-    def __init__(self, generator: Callable[[], Generator], mask_key: bytes = b"") -> None:
-        self._generator, self.mask_key = generator, mask_key
-        self._rng: Generator | None = None
+    generator: Callable[[], Generator]
+    mask_key: bytes = b""
+    _rng: Generator | None = field(default=None, init=False)
 
     @property
     def rng(self) -> Generator:
         if self._rng is None:
-            self._rng = self._generator()
+            self._rng = self.generator()
         return self._rng
 
 
@@ -132,71 +131,28 @@ class Sparsifier(Compressor, Protocol):
         """The maximum size of the encoded indices."""
 
 
-class Quantizer(Validated, ABC):
-    """A base class for compressors that send all Q values in a fixed number of bits."""
-
-    __slots__ = ()
-
-    @abstractmethod
-    def _bits(self, dimension: int) -> int:
-        """The size of the values of a vector with this length, including any scales."""
-
-    @abstractmethod
-    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        """Check and decode bytes of the right size."""
-
-    def check(self, dimension: int) -> None:
-        """Accept every length."""
-
-    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        if len(values) != (size := self.max_bytes(dimension)):
-            raise wrong_size("values", len(values), size)
-        if indices:
-            raise wrong_size("indices", len(indices), 0)
-        return Payload(self._read_values(values, dimension), values)
-
-    def max_bytes(self, dimension: int) -> int:
-        return -(-self._bits(dimension) // 8)
-
-    def payload_bits(self, dimension: int) -> float:
-        return self._bits(dimension)
-
-    def delta(self, dimension: int) -> float | None:
-        return None
-
-    def alpha(self, dimension: int) -> float | None:
-        return alpha_from_delta(self.delta(dimension))
-
-
 def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
     if not (len(vectors) and is_batched(compressor, "compress")):
         return list(map(compressor.compress, vectors, draws))
-    payloads: list[Payload] = []
-    for batch in _batches(len(vectors), len(vectors[0])):
-        payloads += cast("Any", compressor).compress_batch(vectors[batch], draws[batch])
-    return payloads
+    compress = cast("Any", compressor).compress_batch
+    size = _BATCH_COORDINATES // len(vectors[0]) or 1
+    batches = (slice(start, start + size) for start in range(0, len(vectors), size))
+    return [payload for batch in batches for payload in compress(vectors[batch], draws[batch])]
 
 
 def read_all(
-    compressor: Compressor,
-    messages: Sequence[Message],
-    dimension: int,
-    masks: Sequence[Indices | None],
-) -> Sequence[Payload]:
+    compressor: Compressor, messages: Sequence[Message], dimension: int, masks: Masks
+) -> list[Payload]:
     """Decode and check the value bytes and index bytes of several devices.
 
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    if is_batched(compressor, "read"):
-        read = cast("Any", compressor).read_batch
-        batches = [
-            read(messages[i], dimension, masks[i]) for i in _batches(len(messages), dimension)
-        ]
-        return batches[0] if len(batches) == 1 else [*chain.from_iterable(batches)]
+    if messages and is_batched(compressor, "read"):
+        return list(cast("Any", compressor).read_batch(messages, dimension, masks))
     payloads = []
     for (values, indices), mask in zip(messages, masks, strict=True):
         payloads.append(compressor.read(values, indices, dimension, mask))
@@ -207,19 +163,10 @@ def read_all(
 def is_batched(compressor: object, method: str) -> bool:
     """Return True if there is a `METHOD_batch`, and no subclass has overridden only `METHOD`.
 
-    Batch methods are internal to the built-in sparsifiers. They return checked results.
+    The built-in sparsifiers Rice-code many vectors at once. Batch methods return checked results.
     """
-    return _has_batch_method(cast("Any", type(compressor)), method)
-
-
-@cache
-def _has_batch_method(cls: type, method: str) -> bool:
-    return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
-
-
-def _batches(count: int, dimension: int) -> list[slice]:
-    size = _BATCH_COORDINATES // dimension or 1
-    return [slice(start, start + size) for start in range(0, count, size)]
+    cls, batch = type(compressor), f"{method}_batch"
+    return hasattr(cls, batch) and not replaces_only(cls, method, batch)
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:
@@ -241,14 +188,9 @@ def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | No
 
 
 def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, key: bytes) -> bool:
-    """Return True if decoding a payload's bytes with this mask key reproduces its numbers.
-
-    Raises:
-        MessageError: The bytes cannot be decoded.
-    """
-    mask = mask_for(compressor, dimension, key)
-    read = compressor.read(bytes(payload.value_bytes), payload.index_bytes, dimension, mask)
-    read.check(dimension)
+    """Return True if a payload's bytes decode to its numbers; raises MessageError if malformed."""
+    message = bytes(payload.value_bytes), payload.index_bytes
+    (read,) = read_all(compressor, [message], dimension, [mask_for(compressor, dimension, key)])
     has_indices = np.array_equal(np.asarray(read.indices), np.asarray(payload.indices))
     return has_indices and np.array_equal(read.values, payload.values, equal_nan=True)
 

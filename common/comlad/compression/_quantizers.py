@@ -1,26 +1,22 @@
-"""Quantizers that send one or two float64 scales and a short code for each value."""
+"""Quantizers that send float64 scales and a short code per value, and the base of all quantizers.
+
+Codes are packed without padding, lowest bit first. Unused bits must be 0 and −0 is not allowed, so
+every payload has exactly one valid encoding. The number of bytes is checked before unpacking.
+"""
 
 import logging
+import struct
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from math import inf, isfinite, nan, sqrt
+from math import copysign, inf, isfinite, nan, sqrt
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._packing import (
-    largest_magnitude,
-    pack_bits,
-    pack_codes,
-    pack_scales,
-    require_zeros,
-    unpack_bits,
-    unpack_codes,
-    unpack_scale,
-)
-from comlad.compression._payload import Buffer, Payload, malformed
-from comlad.compression._protocol import Draws, Preserved, Quantizer
-from comlad.config import require
+from comlad.compression._payload import Buffer, Indices, Payload, malformed, not_finite, wrong_size
+from comlad.compression._protocol import Draws, Preserved, alpha_from_delta
+from comlad.config import Validated, require
 
 # With more levels, a value would take more than 17 bits.
 _Levels = Annotated[int, lambda x: 1 <= x < 2**16, "must be from 1 to 65535"]
@@ -28,6 +24,42 @@ _Levels = Annotated[int, lambda x: 1 <= x < 2**16, "must be from 1 to 65535"]
 _PLACES = 3 ** np.arange(5, dtype=np.uint8)
 _DIGITS = np.arange(3**5, dtype=np.uint8)[:, None] // _PLACES % 3  # the digits of each byte
 logger = logging.getLogger(__name__)
+
+
+class Quantizer(Validated, ABC):
+    """A base class for compressors that send all Q values in a fixed number of bits."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def _bits(self, dimension: int) -> int:
+        """The size of the values of a vector with this length, including any scales."""
+
+    @abstractmethod
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        """Check and decode bytes of the right size."""
+
+    def check(self, dimension: int) -> None:
+        """Accept every length."""
+
+    def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        if len(values) != (size := self.max_bytes(dimension)):
+            raise wrong_size("values", len(values), size)
+        if indices:
+            raise wrong_size("indices", len(indices), 0)
+        return Payload(self._read_values(values, dimension), values)
+
+    def max_bytes(self, dimension: int) -> int:
+        return -(-self._bits(dimension) // 8)
+
+    def payload_bits(self, dimension: int) -> float:
+        return self._bits(dimension)
+
+    def delta(self, dimension: int) -> float | None:
+        return None
+
+    def alpha(self, dimension: int) -> float | None:
+        return alpha_from_delta(self.delta(dimension))
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,16 +98,16 @@ class Qsgd(Quantizer):
     def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
         """Encode the norm, then each level ℓ with a sign bit on top."""
         codes = np.abs(multiples) | (multiples < 0).astype(np.int32) << self._width - 1
-        data = pack_scales(norm) + pack_codes(codes, self._width)
+        data = _pack_scales(norm) + pack_codes(codes, self._width)
         return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        norm = unpack_scale(data, "the norm")
+        norm = _unpack_scale(data, "the norm")
         codes = unpack_codes(data[8:], dimension, self._width)
         if (largest := largest_magnitude(codes, self._width)) > self.levels:
             raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
         if not norm:
-            require_zeros(codes, "the norm is 0")
+            _require_zeros(codes, "the norm is 0")
         sign, signed = 1 << self._width - 1, codes.view(np.int32)
         multiples = np.where(signed < sign, signed, sign - signed)
         return norm * (multiples / self.levels)
@@ -116,18 +148,18 @@ class TernGrad(Quantizer):
         if 0 < scale < inf:  # the server rejects a non-finite scale
             kept = draws.rng.random(count) < magnitudes / scale
             digits[:count] = kept.view(np.uint8) + (kept & (vector < 0))
-        data = pack_scales(scale) + (digits.reshape(-1, 5) @ _PLACES).tobytes()
+        data = _pack_scales(scale) + (digits.reshape(-1, 5) @ _PLACES).tobytes()
         return Payload(np.take([0 * scale, scale, -scale], digits[:count]), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        scale, octets = unpack_scale(data, "the scale"), np.frombuffer(data, np.uint8, offset=8)
+        scale, octets = _unpack_scale(data, "the scale"), np.frombuffer(data, np.uint8, offset=8)
         if octets.max() >= len(_DIGITS):
             raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
         digits = _DIGITS.take(octets, axis=0).reshape(-1)
         if digits[dimension:].any():
             raise malformed("the unused digits of the last byte must be 0")
         if not scale:
-            require_zeros(digits, "the scale is 0")
+            _require_zeros(digits, "the scale is 0")
         return np.take([0, scale, -scale], digits[:dimension])
 
     def _bits(self, dimension: int) -> int:
@@ -156,12 +188,13 @@ class ScaledSign(Quantizer):
             # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
             scale *= float((magnitudes / scale).mean())
         negative = (vector < 0) & (scale > 0)
-        return Payload(np.take([scale, -scale], negative), pack_scales(scale) + pack_bits(negative))
+        data = _pack_scales(scale) + _pack_bits(negative)
+        return Payload(np.take([scale, -scale], negative), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        scale, negative = unpack_scale(data, "the scale"), unpack_bits(data[8:], dimension)
+        scale, negative = _unpack_scale(data, "the scale"), _unpack_bits(data[8:], dimension)
         if not scale:
-            require_zeros(negative, "the scale is 0")
+            _require_zeros(negative, "the scale is 0")
         return np.take([scale, -scale], negative)
 
     def _bits(self, dimension: int) -> int:
@@ -219,16 +252,16 @@ class StochasticQuantization(Quantizer):
             scale = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
             chances = (vector * scale - low * scale) / (high * scale - low * scale)
             upper = draws.rng.random(len(vector)) < chances
-        return Payload(np.take([low, high], upper), pack_scales(low, high) + pack_bits(upper))
+        return Payload(np.take([low, high], upper), _pack_scales(low, high) + _pack_bits(upper))
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        low = unpack_scale(data, "the lower level", least=-inf)
-        high = unpack_scale(data[8:16], "the upper level", least=low)
+        low = _unpack_scale(data, "the lower level", least=-inf)
+        high = _unpack_scale(data[8:16], "the upper level", least=low)
         if self.range not in ("data", (low, high)):
             raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
-        upper = unpack_bits(data[16:], dimension)
+        upper = _unpack_bits(data[16:], dimension)
         if low == high:
-            require_zeros(upper, "both levels are equal")
+            _require_zeros(upper, "both levels are equal")
         return np.take([low, high], upper)
 
     def _bits(self, dimension: int) -> int:
@@ -236,3 +269,64 @@ class StochasticQuantization(Quantizer):
 
     def delta(self, dimension: int) -> float | None:
         return max(0.0, dimension / 2 - 1) if self.range == "data" else None
+
+
+def _pack_scales(*scales: float) -> bytes:
+    return struct.pack(f"<{len(scales)}d", *scales)
+
+
+def _unpack_scale(data: Buffer, name: str, least: float = 0) -> float:
+    """Read a scale from the first 8 bytes; it must be finite and at least `least`."""
+    scale: float = struct.unpack_from("<d", data)[0]
+    if not isfinite(scale):
+        raise not_finite(name, scale)
+    if scale < least:
+        raise malformed(f"{name} must be at least {least}, but is {scale}")
+    if scale == 0 and copysign(1, scale) < 0:
+        raise malformed(f"{name} must not be negative zero")
+    return scale
+
+
+def _pack_bits(bits: NDArray[Any]) -> bytes:
+    return np.packbits(bits, bitorder="little").tobytes()
+
+
+def _unpack_bits(data: Buffer, count: int) -> NDArray[np.uint8]:
+    require_zero_padding(data, count)
+    return np.unpackbits(np.frombuffer(data, np.uint8), count=count, bitorder="little")
+
+
+def pack_codes(codes: NDArray[Any], width: int) -> bytes:
+    """Pack `width` bits per code; the codes must be below 2^width."""
+    bits = np.empty((len(codes), width), np.uint8)
+    for place in range(width):
+        bits[:, place] = codes >> place & 1
+    return _pack_bits(bits)
+
+
+def unpack_codes(data: Buffer, count: int, width: int) -> NDArray[np.uint32]:
+    bits = _unpack_bits(data, count * width).reshape(count, width)
+    codes = np.zeros(count, np.uint32)
+    for place in range(width):  # four times as fast as np.packbits on such short rows
+        codes |= bits[:, place].astype(np.uint32) << np.uint32(place)
+    return codes
+
+
+def largest_magnitude(codes: NDArray[Any], width: int) -> int:
+    """The largest magnitude of codes whose top bit is the sign; raises MessageError for −0."""
+    sign = 1 << width - 1
+    if (codes == sign).any():
+        raise malformed("a value is encoded as negative zero")
+    return int((codes & sign - 1).max())
+
+
+def _require_zeros(codes: NDArray[Any], condition: str) -> None:
+    """Raise MessageError unless all codes are 0; for scales that allow only one value."""
+    if codes.any():
+        raise malformed(f"all codes must be 0 when {condition}")
+
+
+def require_zero_padding(data: Buffer, used_bits: int) -> None:
+    """Raise MessageError unless the unused bits of the last byte are 0."""
+    if used_bits % 8 and data[-1] >> used_bits % 8:
+        raise malformed("the unused bits of the last byte must be 0")

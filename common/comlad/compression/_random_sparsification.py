@@ -1,28 +1,48 @@
 """Sparsification with random coordinates, drawn by a device or from a key: Rand-k, round-robin."""
 
-from collections.abc import Sequence
+from abc import abstractmethod
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import ClassVar, Literal
 
 import numpy as np
-from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Indices, Rows
-from comlad.compression._protocol import Draws, MaskScope, alpha_from_delta
-from comlad.compression._sparsity import DataIndependentSparsifier, kept_count
+from comlad.compression._payload import Indices
+from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
+from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
 from comlad.rng import Stream, keyed_numbers, run_generator
 
-_MASK_SCOPES: dict[str, MaskScope] = {"seeded": "device", "common": "round"}
+_MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
 # A mask key consists of bytes that are fixed for the run, followed by the round number.
 _RUN_BYTES, _ROUND_BYTES = 12, 4
 _BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
 _SHORT = 2**8
-_POSITIONS = np.arange(_SHORT)
+
+
+class DataIndependentSparsifier(BaseSparsifier):
+    """A sparsifier that chooses coordinates without looking at their values.
+
+    It accesses a vector only through `len(vector)` and a single `vector[indices]`, so a caller can
+    pass an object that computes just those coordinates.
+    """
+
+    __slots__ = ()
+
+    @property
+    def preserves(self) -> Preserved:
+        return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
+
+    def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
+        return map(self.draw_indices, map(len, vectors), draws)
+
+    @abstractmethod
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        """The indices of the kept coordinates, ascending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +88,7 @@ class RandomSparsification(DataIndependentSparsifier):
 
     @property
     def mask_scope(self) -> MaskScope:
-        return _MASK_SCOPES.get(self.index, "none")
-
-    def kept_count(self, dimension: int) -> int:
-        if isinstance(self.keep, int):
-            return self.keep
-        return self.parts * kept_count(self.keep, dimension // self.parts)
+        return _MASK_SCOPES[self.index]
 
     def check(self, dimension: int) -> None:
         DataIndependentSparsifier.check(self, dimension)
@@ -85,10 +100,20 @@ class RandomSparsification(DataIndependentSparsifier):
     def mask(self, dimension: int, key: bytes) -> Indices:
         return keyed_subset(key, dimension, self.kept_count(dimension), self.parts)
 
-    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> Rows:
-        if self.index in _MASK_SCOPES:
-            return DataIndependentSparsifier.draw_indices_batch(self, dimension, draws)
-        return draw_subsets(draws, dimension, self.kept_count(dimension))
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        if self.index != "auto":
+            return self.mask(dimension, draws.mask_key)
+        count = self.kept_count(dimension)
+        if dimension <= _SHORT:
+            return _short_subsets([draws], dimension, count)[0]
+        indices = draws.rng.choice(dimension, count, replace=False, shuffle=False)
+        return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
+
+    def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
+        dimension, is_subclass = len(vectors[0]), type(self) is not RandomSparsification
+        if lazy or is_subclass or self.index != "auto" or dimension > _SHORT:
+            return DataIndependentSparsifier._select(self, vectors, draws, lazy)
+        return _short_subsets(draws, dimension, self.kept_count(dimension))
 
     def _scale(self, dimension: int) -> float | None:
         return dimension / self.kept_count(dimension) if self.scaled else None
@@ -125,11 +150,7 @@ class RoundRobin(DataIndependentSparsifier):
     keep: int | float
     dtype: ValueType = "float32"
 
-    parts: ClassVar[int] = 1
-
-    @property
-    def mask_scope(self) -> MaskScope:
-        return "round"
+    mask_scope: ClassVar[MaskScope] = "round"
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
@@ -138,6 +159,9 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask(self, dimension: int, key: bytes) -> Indices:
         return _round_mask(key, dimension, self.kept_count(dimension))
+
+    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
+        return self.mask(dimension, draws.mask_key)
 
     def alpha(self, dimension: int) -> float:
         return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
@@ -157,52 +181,35 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
     return mask
 
 
-def draw_subsets(draws: Sequence[Draws], dimension: int, count: int) -> Rows:
-    """Draw `count` of `dimension` indices for each device, ascending."""
-    if dimension > _SHORT:
-        return [_draw_from_many(own.rng, dimension, count) for own in draws]
-    uniforms = np.empty((len(draws), dimension))
-    for row, own in enumerate(draws):
-        own.rng.random(out=uniforms[row])
+def _short_subsets(draws: Sequence[Draws], dimension: int, count: int) -> list[Indices]:
+    """Draw `count` of `dimension` ≤ `_SHORT` indices for each device, ascending."""
+    uniforms = np.array([own.rng.random(dimension) for own in draws])
     # The uniforms have 53 bits, which leaves 8 for the index. Partitioning these integers is up to
     # 15 times as fast as argpartition.
-    keys = (uniforms * 2.0**61).astype(np.int64)
-    keys |= _POSITIONS[:dimension]
+    keys = (uniforms * 2.0**61).astype(np.int64) | np.arange(dimension)
     keys.partition(count - 1)
-    indices = keys[:, :count] & _SHORT - 1
-    indices.sort()
-    return indices
-
-
-def _draw_from_many(rng: Generator, dimension: int, count: int) -> NDArray[np.int64]:
-    indices = rng.choice(dimension, count, replace=False, shuffle=False)
-    return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
+    return list(np.sort(keys[:, :count] & _SHORT - 1))
 
 
 # Cached because all devices of a process, and a simulated server, use the same common mask.
 @lru_cache(maxsize=2)
-def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> NDArray[np.int64]:
+def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
     """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
 
     Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
     they are drawn. For a small `count`, time and memory do not depend on `dimension`.
     """
-    length = dimension // parts
-    chosen = _keyed_indices(key, length, count // parts)
+    length, count = dimension // parts, count // parts
+    if count <= length // 2:
+        chosen = _first_distinct(key, length, count)
+    else:
+        chosen = np.delete(np.arange(length), _first_distinct(key, length, length - count))
     subset = (chosen + length * np.arange(parts)[:, None]).reshape(-1)
     subset.flags.writeable = False
     return subset
 
 
-def _keyed_indices(key: bytes, length: int, count: int) -> NDArray[np.int64]:
-    if count <= length // 2:
-        return _first_distinct(key, length, count)
-    chosen = np.ones(length, bool)
-    chosen[_first_distinct(key, length, length - count)] = False
-    return np.flatnonzero(chosen)
-
-
-def _first_distinct(key: bytes, length: int, count: int) -> NDArray[np.int64]:
+def _first_distinct(key: bytes, length: int, count: int) -> Indices:
     """The first `count` distinct indices in the key's random sequence, ascending."""
     if not count:
         return np.zeros(0, np.int64)

@@ -59,12 +59,9 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
 
 
 def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
-    """Decode n Rice codes into ascending indices below Q = `dimension`, shape (n, `count`).
+    """Apply `decode_indices` to n codes; the result has the shape (n, `count`).
 
     Memory use is proportional to the size of the codes, even if `count` is much larger.
-
-    Raises:
-        MessageError: A code is malformed, has the wrong number of indices, or exceeds Q.
     """
     rows, size, width = len(codes), max(map(len, codes)), rice_parameter(dimension, count)
     if size > (limit := max_index_bytes(dimension, count)):

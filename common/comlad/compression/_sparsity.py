@@ -1,44 +1,38 @@
-"""Base classes of the built-in sparsifiers.
+"""The format and base class of the built-in sparsifiers, and top-k.
 
-Sparsifiers process the vectors of many devices as one batch. Each single-vector method calls its
+Sparsifiers Rice-code the indices of many devices as one batch. Each single-vector method calls its
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import repeat
 from math import lgamma, log
-from typing import Any
+from typing import Any, cast
 
+import numpy as np
 from numpy.typing import NDArray
 
+from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
-from comlad.compression._payload import (
-    Buffer,
-    Indices,
-    Message,
-    Payload,
-    Rows,
-    SparseBatch,
-    as_matrix,
-    check_indices,
-    wrong_size,
-)
-from comlad.compression._protocol import Draws, MaskScope, Preserved, Sparsifier, is_batched
+from comlad.compression._payload import Buffer, Indices, Message, Payload, check_indices, wrong_size
+from comlad.compression._protocol import Draws, Masks, MaskScope, Preserved, Sparsifier, is_batched
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
-from comlad.config import Validated, require
+from comlad.config import PositiveInt, Validated, require
+from comlad.errors import MessageError
 
-# Stage 2 of a chain: compresses the values of a payload.
-SecondStage = Callable[[Payload, Draws], Payload]
+Vectors = Sequence[NDArray[Any]]
 
 
-class BaseSparsifier(Validated):
+class BaseSparsifier(Validated, ABC):
     """Sends `keep` values as floats, and Rice-coded indices unless the server chose them."""
 
     __slots__ = ()
 
     keep: int | float
     dtype: ValueType
+    parts: int = 1
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -53,10 +47,13 @@ class BaseSparsifier(Validated):
         return "none"
 
     def kept_count(self, dimension: int) -> int:
-        return kept_count(self.keep, dimension)
+        """The number of kept coordinates: keep = 1 is one of them, but keep = 1.0 is all Q."""
+        if isinstance(self.keep, int):
+            return self.keep
+        return self.parts * max(1, round(self.keep * (dimension // self.parts)))
 
     def check(self, dimension: int) -> None:
-        fits = kept_count(self.keep, dimension) <= dimension
+        fits = self.keep <= dimension
         require(fits, "keep", self.keep, f"must be at most the vector length ({dimension})")
 
     def delta(self, dimension: int) -> float | None:
@@ -66,23 +63,29 @@ class BaseSparsifier(Validated):
         """The factor by which the kept values are multiplied, if any."""
         return None
 
-    def _payloads(
+    @abstractmethod
+    def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
+        """The kept coordinates of each vector; if `lazy`, each is drawn only when it is needed."""
+
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        return self.compress_batch([vector], [draws])[0]
+
+    def compress_batch(
         self,
-        vectors: Sequence[NDArray[Any]],
+        vectors: Vectors,
         draws: Sequence[Draws],
-        rows: Iterable[Indices],
-        second: SecondStage | None,
+        second_stage: Callable[[Payload, Draws], Payload] | None = None,
     ) -> list[Payload]:
-        """Select, scale and encode each vector's values at its row of indices."""
-        dimension, payloads, kept = len(vectors[0]), [], []
+        dimension, payloads = len(vectors[0]), []
         write, scale = FLOAT_TYPES[self.dtype].write, self._scale(dimension)
+        # A device must finish its random rounding before the next one draws its indices.
+        rows = self._select(vectors, draws, lazy=bool(second_stage) or self.dtype in TWO_BYTE_TYPES)
         for vector, own, indices in zip(vectors, draws, rows, strict=True):
             payload = write(vector[indices] * scale if scale else vector[indices], own)
             payload.indices = indices
-            payloads.append(second(payload, own) if second else payload)
-            kept.append(indices)
+            payloads.append(second_stage(payload, own) if second_stage else payload)
         if self.mask_scope == "none":
-            codes = encode_rows(as_matrix(kept), dimension)
+            codes = encode_rows(np.array([payload.indices for payload in payloads]), dimension)
             for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
@@ -90,31 +93,24 @@ class BaseSparsifier(Validated):
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
-    def read_batch(
-        self, messages: Sequence[Message], dimension: int, masks: Sequence[Indices | None]
-    ) -> SparseBatch:
+    def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
         floats = FLOAT_TYPES[self.dtype]
         size = floats.size(self.kept_count(dimension))
-        values, codes = zip(*messages, strict=True)
+        values, codes = zip(*sent, strict=True)
         for found in set(map(len, values)) - {size}:
             raise wrong_size("values", found, size)
-        kept = read_all_indices(self, codes, dimension, masks)  # type: ignore[arg-type]  # subclasses add `compress`
-        if len(values) == 1 or self.dtype in TWO_BYTE_TYPES:
-            return SparseBatch([*map(floats.read, values)], values, kept, codes)
-        matrix = floats.read(b"".join(values)).reshape(len(values), -1)
-        return SparseBatch(matrix, values, kept, codes)
+        kept = read_all_indices(self, codes, dimension, masks)
+        return list(map(Payload, map(floats.read, values), values, kept, codes))
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
-        return self.read_indices_batch([indices], dimension, [mask])[0]
+        return cast("Indices", self.read_indices_batch([indices], dimension, [mask])[0])
 
-    def read_indices_batch(
-        self, codes: Sequence[bytes], dimension: int, masks: Sequence[Any]
-    ) -> Rows:
+    def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
         if masks[0] is None:
-            return decode_rows(codes, self.kept_count(dimension), dimension)
+            return list(decode_rows(codes, self.kept_count(dimension), dimension))
         if any(codes):
             raise wrong_size("indices", max(map(len, codes)), 0)
-        return masks
+        return list(masks)
 
     def max_bytes(self, dimension: int) -> int:
         values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
@@ -133,52 +129,94 @@ class BaseSparsifier(Validated):
         return subset_bits(dimension, self.kept_count(dimension)) if is_sent else 0.0
 
 
-class DataIndependentSparsifier(BaseSparsifier, ABC):
-    """A sparsifier that chooses coordinates without looking at their values.
+@dataclass(frozen=True, slots=True)
+class TopK(BaseSparsifier):
+    """Top-k: the k coordinates of largest magnitude (Stich et al., NeurIPS 2018, 1809.07599).
 
-    It accesses a vector only through `len(vector)` and a single `vector[indices]`, so a caller can
-    pass an object that computes just those coordinates.
+    ‖C(g) − g‖² ≤ (1 − k/Q) ‖g‖², with equality if all magnitudes are equal, so α = k/Q.
+    Biased; needs error feedback. Ties go to the lowest index. NaN counts as the largest
+    magnitude, so that the server sees and rejects it. The indices are sent Rice-coded.
+
+    With `chunk`, each chunk of the vector keeps its share of k, rounded up or down, as in
+    SparseLoCo (arXiv 2508.15706, chunks of 4,096). Chunking ensures that layers with small values
+    are updated too. α is the smallest fraction that any chunk keeps. The server rejects an update
+    with the wrong number of indices in any chunk.
+
+    Args:
+        keep: k, the number of coordinates to keep, or a fraction of Q.
+        dtype: The float type in which values are sent; see identity.
+        chunk: The number of coordinates per chunk (default: the whole vector).
     """
 
-    __slots__ = ()
+    keep: int | float
+    dtype: ValueType = "float32"
+    chunk: PositiveInt | None = None
 
     @property
     def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
+        return "nothing" if self.dtype in TWO_BYTE_TYPES else "equality"
 
-    @abstractmethod
-    def mask(self, dimension: int, key: bytes) -> Indices: ...
+    def check(self, dimension: int) -> None:
+        BaseSparsifier.check(self, dimension)
+        requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
+        require(bool(self._chunks(dimension)[1].all()), "keep", self.keep, requirement)
 
-    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        return self.compress_batch([vector], [draws])[0]
+    def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
+        n, dimension = len(vectors), len(vectors[0])
+        if self.chunk is not None:
+            _, counts = self._chunks(dimension)
+            return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
+        rows = vectors[0][None] if n == 1 else np.array(vectors)  # a long vector is not copied
+        flat = _largest_of_rows(rows, np.full(n, self.kept_count(dimension)))
+        return list(flat.reshape(n, -1) - dimension * np.arange(n)[:, None])
 
-    def compress_batch(
-        self,
-        vectors: Sequence[NDArray[Any]],
-        draws: Sequence[Draws],
-        second: SecondStage | None = None,
-    ) -> list[Payload]:
-        dimension = len(vectors[0])
-        if second or self.dtype in TWO_BYTE_TYPES or not is_batched(self, "draw_indices"):
-            # Lazy: a device must finish its random rounding before the next one draws its indices.
-            rows = (self.draw_indices(dimension, own) for own in draws)
-            return self._payloads(vectors, draws, rows, second)
-        return self._payloads(vectors, draws, self.draw_indices_batch(dimension, draws), None)
+    def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
+        rows = BaseSparsifier.read_indices_batch(self, codes, dimension, masks)
+        if self.chunk is not None:
+            bounds, counts = self._chunks(dimension)
+            for kept in rows:
+                found = np.diff(np.searchsorted(kept, bounds))
+                if (wrong := found != counts).any():
+                    at = wrong.argmax()
+                    message = f"expected {counts[at]} indices in chunk {at}, but got {found[at]}"
+                    raise MessageError(message, key="indices")
+        return rows
 
-    def draw_indices(self, dimension: int, draws: Draws) -> Indices:
-        """The indices of the kept coordinates, ascending."""
-        return self.draw_indices_batch(dimension, [draws])[0]
+    def alpha(self, dimension: int) -> float:
+        bounds, counts = self._chunks(dimension)
+        return float((counts / np.diff(bounds)).min()) * (1 - FLOAT_TYPES[self.dtype].delta)
 
-    def draw_indices_batch(self, dimension: int, draws: Sequence[Draws]) -> Rows:
-        return [self.mask(dimension, own.mask_key) for own in draws]
+    def _chunks(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
+        """The chunk boundaries from 0 to Q, and the number of coordinates kept per chunk."""
+        length = min(self.chunk or dimension, dimension)
+        bounds = np.append(np.arange(0, dimension, length), dimension)
+        return bounds, np.diff(bounds * self.kept_count(dimension) // dimension)
+
+
+def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int64]) -> Indices:
+    blocks = [
+        start + _largest_of_rows(rows, counts[start // chunk :][: len(rows)])
+        for start, rows in chunk_rows(vector, chunk)
+    ]
+    return np.concatenate(blocks)
+
+
+def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
+    """The flat indices of each row's largest magnitudes, ascending; ties go to the lowest index."""
+    keys = np.abs(rows).view(f"i{rows.itemsize}")  # same order as the floats, with NaN on top
+    most = int(counts.max())
+    largest = np.sort(np.partition(keys, -most, axis=1)[:, -most:], axis=1)
+    limits = largest[np.arange(len(rows)), -counts][:, None]
+    chosen = keys >= limits
+    if np.count_nonzero(chosen) > counts.sum():
+        equal, room = keys == limits, counts - (largest > limits).sum(axis=1)
+        chosen &= ~equal | (equal.cumsum(axis=1) <= room[:, None])
+    return np.flatnonzero(chosen)
 
 
 def read_all_indices(
-    sparsifier: Sparsifier,
-    codes: Sequence[bytes],
-    dimension: int,
-    masks: Sequence[Indices | None],
-) -> Rows:
+    sparsifier: Sparsifier, codes: Sequence[bytes], dimension: int, masks: Masks
+) -> list[Indices]:
     """Decode and check the indices of each message."""
     if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
@@ -186,11 +224,6 @@ def read_all_indices(
     for indices in rows:
         check_indices(indices, sparsifier.kept_count(dimension), dimension)
     return rows
-
-
-def kept_count(keep: int | float, dimension: int) -> int:
-    """The number of kept coordinates: keep = 1 is one of them, but keep = 1.0 is all Q."""
-    return keep if isinstance(keep, int) else max(1, round(keep * dimension))
 
 
 def subset_bits(dimension: int, kept: int) -> float:

@@ -11,7 +11,7 @@ import numpy as np
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, chain_stages, matches_its_bytes
-from comlad.config import has_shortcut, require
+from comlad.config import has_shortcut, replaces_only, require
 from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
 from comlad.engine._devices import Devices, byzantine_devices, draw_participants
 from comlad.engine._plan import Assignment, draw_tasks
@@ -114,7 +114,9 @@ def device_group(
         if attacker.factor is None:
             return group
     sparsifier = type(chain_stages(method.compressor)[0])
-    if sends_gradients(method.estimator) and has_shortcut(sparsifier, "compress", "draw_indices"):
+    is_overridden = replaces_only(sparsifier, "compress", "draw_indices")
+    is_data_independent = hasattr(sparsifier, "draw_indices") and not is_overridden
+    if sends_gradients(method.estimator) and is_data_independent:
         return replace(group, method=replace(method, local=method.local.lazy()))
     return group
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer, Payload, all_values, mask_for, read_all
+from comlad.compression import Buffer, Payload, mask_for, read_all
 from comlad.engine._cohort import Cohort
 from comlad.engine._hooks import RoundHook
 from comlad.engine._plan import RoundPlan
@@ -149,7 +149,9 @@ class Replies:
         if self.plan.mask_key(0):
             masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
         payloads = read_all(compressor, messages, width, masks)
-        _require_finite(all_values(payloads), self.method.dtype)
+        values = [payload.values for payload in payloads]
+        joined = values[0] if len(values) == 1 else np.concatenate(values)  # one may be very long
+        _require_finite(joined, self.method.dtype)
         return payloads
 
 

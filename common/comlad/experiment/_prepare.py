@@ -105,8 +105,8 @@ def _check_monitored(prepared: Prepared) -> None:
 def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
     coding, compressor = experiment.coding, experiment.compressor
     width, dtype = coding.width(objective.dimension), coded_dtype(coding, objective.dtype)
-    if isinstance(compressor, Identity):
-        compressor = compressor.with_type(dtype)
+    if isinstance(compressor, Identity) and compressor.dtype is None:
+        compressor = replace(compressor, dtype="float32" if dtype == np.float32 else "float64")
     compressor.check(width)
     if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
         _check_bytes(compressor, width, dtype)

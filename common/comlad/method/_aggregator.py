@@ -30,10 +30,9 @@ from comlad.compression import (
     Payload,
     RoundRobin,
     Sparsifier,
+    SupportsMask,
     chain_stages,
-    mask_for,
     mask_scope,
-    write_all,
 )
 from comlad.config import has_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
@@ -204,8 +203,7 @@ class _MaskAggregator(RoundAggregator):
     uses_shared_mask = True
 
     def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
-        columns = mask_for(self.compressor, self.width, mask_key)
-        assert columns is not None
+        columns = cast("SupportsMask", self.compressor).mask(self.width, mask_key)
         return _MaskedMatrix(devices, columns, self.dtype)
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
@@ -242,12 +240,16 @@ class _SparseAggregator(RoundAggregator):
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
         rule, clipped, columns = cast("SparseAggregator", self.aggregation.rule), vectors, None
-        for clipping in self.aggregation.before:
-            clipped = _sparse.clipped(clipping, clipped, context, self.dtype)
+        for clipping in self.aggregation.before:  # it only rescales vectors by their norms
+            rows = clipping(np.stack([each.values for each in clipped], dtype=self.dtype), context)
+            clipped = [each._replace(values=row) for each, row in zip(vectors, rows, strict=True)]
+        parts = _sparse.aggregate_blocks(rule, clipped, context, self.width)
         if self.allows_columns and _sparse.is_mostly_zero(clipped, self.width):
-            columns, values = _sparse.aggregate_nonzero(rule, clipped, context, self.width)
+            columns, values = _sparse.nonzero(parts)
         else:
-            values = _sparse.aggregate_into(rule, clipped, context, self._empty())
+            values = self._empty()
+            for start, part in parts:
+                values[start : start + len(part)] = part
         distances = _sparse.distances(vectors, values, columns) if measure else ()
         return Aggregate(values, columns, columns is None, distances)
 
@@ -298,7 +300,8 @@ class _Matrix:
             self._matrix = np.frombuffer(memory, dtype).reshape(len(devices), width)
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        write_all(payloads, self._matrix, [self._rows[device] for device in devices])
+        for device, payload in zip(devices, payloads, strict=True):
+            payload.write_to(self._matrix[self._rows[device]])
 
     def take(self, devices: Sequence[int]) -> Any:
         matrix, self._matrix = self._matrix, None

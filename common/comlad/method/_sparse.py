@@ -1,6 +1,6 @@
 """Aggregate sparse vectors without building a dense (n, Q) matrix, which may not fit in memory."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, PreAggregator, SparseAggregator
+from comlad.aggregation import Context, SparseAggregator
 from comlad.steps import blocks
 
 # The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
@@ -23,33 +23,7 @@ class SparseVector(NamedTuple):
     values: NDArray[Any]
 
 
-def aggregate_into(
-    rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, out: NDArray[Any]
-) -> NDArray[Any]:
-    """Write the aggregate of the vectors into `out`, shape (Q,), and return `out`."""
-    for start, part in _blocks(rule, vectors, context, len(out)):
-        out[start : start + len(part)] = part
-    return out
-
-
-def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
-    """Return True if the aggregate is long and sparse enough for `aggregate_nonzero` to pay."""
-    return dimension >= _WIDTH and sum(len(each.indices) for each in vectors) <= dimension / 8
-
-
-def aggregate_nonzero(
-    rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
-) -> SparseVector:
-    """The aggregate of the vectors as a sparse vector."""
-    indices, values = [], []
-    for start, part in _blocks(rule, vectors, context, dimension):
-        nonzero = np.flatnonzero(part != 0)  # several times faster than on the floats
-        indices.append(start + nonzero)
-        values.append(part[nonzero])
-    return SparseVector(np.concatenate(indices), np.concatenate(values))
-
-
-def _blocks(
+def aggregate_blocks(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
 ) -> Iterator[tuple[int, NDArray[np.float64]]]:
     """Yield the first coordinate and the aggregate of each block."""
@@ -57,29 +31,31 @@ def _blocks(
     count = 1 + max(sent // _BLOCK, dimension // _WIDTH)
     bounds = np.linspace(0, dimension, count + 1).astype(int).tolist()
     cuts = [(vector, np.searchsorted(vector.indices, bounds)) for vector in vectors]
-    previous = context.previous
+    previous, n = context.previous, context.count(vectors)
     for block, (start, end) in enumerate(pairwise(bounds)):
         indices = [vector.indices[cut[block] : cut[block + 1]] for vector, cut in cuts]
         values = [vector.values[cut[block] : cut[block + 1]] for vector, cut in cuts]
         part = replace(context, previous=None if previous is None else previous[start:end])
         if context.weights is not None:
             part = replace(part, weights=context.weights.repeat([*map(len, values)]))
-        aggregate = rule.aggregate_sparse(
-            np.concatenate(indices, dtype=np.int64) - start,
-            np.concatenate(values, dtype=np.float64),
-            context.count(vectors),
-            end - start,
-            part,
-        )
-        yield start, aggregate
+        columns = np.concatenate(indices, dtype=np.int64) - start
+        numbers = np.concatenate(values, dtype=np.float64)
+        yield start, rule.aggregate_sparse(columns, numbers, n, end - start, part)
 
 
-def clipped(
-    clipping: PreAggregator, vectors: Sequence[SparseVector], context: Context, dtype: np.dtype[Any]
-) -> list[SparseVector]:
-    """Apply a pre-aggregator that only rescales vectors by their norms."""
-    rows = clipping(np.stack([vector.values for vector in vectors], dtype=dtype), context)
-    return [SparseVector(vector.indices, row) for vector, row in zip(vectors, rows, strict=True)]
+def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
+    """Return True if the aggregate is long and sparse enough for `nonzero` to pay."""
+    return dimension >= _WIDTH and sum(len(each.indices) for each in vectors) <= dimension / 8
+
+
+def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
+    """Join the results of `aggregate_blocks` into a sparse vector."""
+    indices, values = [], []
+    for start, part in parts:
+        kept = np.flatnonzero(part != 0)  # several times faster than on the floats
+        indices.append(start + kept)
+        values.append(part[kept])
+    return SparseVector(np.concatenate(indices), np.concatenate(values))
 
 
 def distances(

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from expected_errors import raises
-from samples import dense, fresh_rng
+from samples import fresh_rng
 
 from comlad.compression import (
     Chain,
@@ -20,15 +20,12 @@ from comlad.compression import (
     RandomSparsification,
     RoundRobin,
     TopK,
-    all_values,
     chain_stages,
     compress_all,
     encode_indices,
     mask_for,
     read_all,
-    write_all,
 )
-from comlad.config import has_shortcut
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, restart
 
@@ -71,11 +68,6 @@ def test_batch_equals_single_vectors(compressor: Compressor, dimension: int) -> 
     assert contents(payloads) == expected
     read = read_all(compressor, messages, dimension, masks)
     assert contents(read) == expected
-    assert all_values(read).tolist() == [value for each in expected for value in each[2]]
-    write_all(read, matrix := np.ones((8, dimension)), range(7, 0, -1))
-    assert np.array_equal(
-        matrix, [np.ones(dimension), *(dense(p, dimension) for p in payloads[::-1])]
-    )
 
 
 def test_accepts_an_empty_batch() -> None:
@@ -130,7 +122,7 @@ def test_data_independent_sparsifiers_index_a_vector_once(compressor: Compressor
 
     payloads = compress_all(compressor, lazy, shared_draws(3))
 
-    assert has_shortcut(type(chain_stages(compressor)[0]), "compress", "draw_indices")
+    assert hasattr(chain_stages(compressor)[0], "draw_indices")
     assert [vector.accesses for vector in lazy] == [1, 1, 1]
     assert contents(payloads) == contents(compress_all(compressor, vectors, shared_draws(3)))
 

@@ -9,7 +9,7 @@ from samples import draws, fresh_rng
 
 from comlad.audit._comparison import could_give
 from comlad.compression import Chain, ChunkQuantization, RoundRobin, TopK, keep_for_bits
-from comlad.compression._packing import unpack_codes
+from comlad.compression._quantizers import unpack_codes
 from comlad.errors import ErrorCode, MessageError
 
 every_width = pytest.mark.parametrize("bits", [1, 2, 4, 8])

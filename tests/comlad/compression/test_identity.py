@@ -2,7 +2,8 @@ import numpy as np
 import pytest
 from samples import dense, draws
 
-from comlad.compression import Identity, ValueType
+from comlad.compression import Identity
+from comlad.compression._float_types import ValueType
 
 
 def test_float64_is_exact() -> None:
@@ -28,7 +29,8 @@ def test_two_byte_types_round_stochastically(values: ValueType, bits: int) -> No
     below = 4 / 3 // 2 ** (1 - bits) * 2 ** (1 - bits)
     assert set(sent) == {below, below + 2 ** (1 - bits)}
     assert compressor.preserves == "nothing"
-    assert compressor.delta(50) == 1 - compressor.alpha(50) == 2.0 ** (-2 * bits)
+    assert compressor.delta(50) == 2.0 ** (-2 * bits)
+    assert compressor.alpha(50) == 1 - 2.0 ** (-2 * bits)
 
 
 def test_float16_takes_two_bytes_for_the_exponent() -> None:
