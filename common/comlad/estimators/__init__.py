@@ -8,9 +8,7 @@ from comlad.estimators._error_feedback import (
     Ef21,
     Ef21Sgdm,
     keeps_own_model,
-    start_model,
 )
-from comlad.estimators._momentum import Plain, RoSdhb, WorkerMomentum
 from comlad.estimators._protocol import (
     ESTIMATE,
     LAST_MODEL,
@@ -26,7 +24,14 @@ from comlad.estimators._protocol import (
     learns_from_messages,
     sends_gradients,
 )
-from comlad.estimators._variance_reduction import ByzDashaPage, ByzVrMarina, Diana
+from comlad.estimators._unbiased import (
+    ByzDashaPage,
+    ByzVrMarina,
+    Diana,
+    Plain,
+    RoSdhb,
+    WorkerMomentum,
+)
 
 __all__ = [
     "ESTIMATE",
@@ -55,7 +60,6 @@ __all__ = [
     "keeps_own_model",
     "learns_from_messages",
     "sends_gradients",
-    "start_model",
 ]
 
 ESTIMATORS: Registry[Estimator] = Registry(

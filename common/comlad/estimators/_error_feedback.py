@@ -196,12 +196,15 @@ class Ef14(Estimator, Validated):
         return self
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        return (target if self.into == "model" else target + self.carried_over(state)), state
+        return (target if self.into == "model" else target + self._carried_over(state)), state
 
     def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
         return {_ERROR: residual - decoded}
 
-    def carried_over(self, state: StateVectors) -> Vector | float:
+    def start_model(self, model: Vector, state: StateVectors) -> Vector:
+        return model - self._carried_over(state) if self.into == "model" else model.copy()
+
+    def _carried_over(self, state: StateVectors) -> Vector | float:
         """β e_i."""
         error = state.get(_ERROR, 0.0)
         return error if self.decay == 1 else self.decay * error
@@ -210,10 +213,3 @@ class Ef14(Estimator, Validated):
 def keeps_own_model(estimator: Estimator) -> bool:
     """Return True if a device's local steps start from its own model instead of from x_t."""
     return isinstance(estimator, Ef14) and estimator.into == "model"
-
-
-def start_model(estimator: Estimator, model: Vector, state: StateVectors) -> Vector:
-    """The model from which a device's local optimizer starts; a new array of shape (Q,)."""
-    if isinstance(estimator, Ef14) and estimator.into == "model":
-        return model - estimator.carried_over(state)
-    return model.copy()

@@ -163,6 +163,10 @@ class Estimator:
         """Return True to skip compression; `first` is true until a device's reply is accepted."""
         return False
 
+    def start_model(self, model: Vector, state: StateVectors) -> Vector:
+        """The model from which a device's local optimizer starts; a new array of shape (Q,)."""
+        return model.copy()
+
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         """The vector that the server should obtain, shape (width,), and the device's state."""
         return local.gradient, state
@@ -195,7 +199,7 @@ class Estimator:
 
         Raises KeyError if a vector is missing from the server's state.
         """
-        return {}
+        return {name: server_state[name] for name in self.replicated}
 
 
 class ReplicatedEstimator(Estimator):

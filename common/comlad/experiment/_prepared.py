@@ -27,12 +27,12 @@ from comlad.experiment._loaded import Feature, Loaded, SavedHooks
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.method import (
+    DownlinkStage,
     Method,
     RoundAggregator,
     ScriptUpdate,
     ServerOptimizer,
     device_method,
-    downlink_stage,
     round_aggregator,
 )
 from comlad.network import Fleet
@@ -224,7 +224,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         local=device.local,
         estimator=estimator,
         compressor=device.compressor,
-        downlink=downlink_stage(experiment.downlink, seed, mask),
+        downlink=DownlinkStage(experiment.downlink, seed, mask),
         aggregator=aggregator,
         optimizer=optimizer,
         seed=seed,

@@ -3,8 +3,8 @@
     downlink → local update → estimator → compressor → aggregator → server optimizer
 
 The engine calls the stages and never asks which implementation it has. To add one, write a class
-in the stage's module and select it in `device_method`, `round_aggregator` or `downlink_stage`. New
-settings go into the stage's table, and into `comlad.wire.Welcome` if it runs on devices.
+in the stage's module and select it in `device_method` or `round_aggregator`. New settings go into
+the stage's table, and into `comlad.wire.Welcome` if it runs on devices.
 """
 
 from comlad.method._aggregator import (
@@ -17,13 +17,20 @@ from comlad.method._aggregator import (
 from comlad.method._downlink import (
     MAX_UPDATES,
     Downlink,
+    DownlinkStage,
     SentModel,
     add_change,
-    downlink_stage,
     model_checksum,
 )
 from comlad.method._local_steps import COUNTERS, Local
-from comlad.method._local_update import LocalResult, LocalUpdate, SiteEvaluator
+from comlad.method._local_update import (
+    SAMPLES_TRAILER_BYTES,
+    LocalResult,
+    LocalUpdate,
+    ScriptResult,
+    ScriptUpdate,
+    SiteEvaluator,
+)
 from comlad.method._method import (
     MASK_KEY_BYTES,
     DeviceMethod,
@@ -33,7 +40,6 @@ from comlad.method._method import (
     split_keys,
     uncompressed,
 )
-from comlad.method._script_update import SAMPLES_TRAILER_BYTES, ScriptResult, ScriptUpdate
 from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
@@ -46,6 +52,7 @@ __all__ = [
     "Collector",
     "DeviceMethod",
     "Downlink",
+    "DownlinkStage",
     "Local",
     "LocalResult",
     "LocalUpdate",
@@ -63,7 +70,6 @@ __all__ = [
     "TaskBatch",
     "add_change",
     "device_method",
-    "downlink_stage",
     "is_finite",
     "model_checksum",
     "round_aggregator",

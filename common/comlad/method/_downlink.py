@@ -159,60 +159,20 @@ class SentModel:
 
 
 @dataclass(frozen=True, slots=True)
-class FullModel:
-    """Sends x_t itself, rounded to the configured type; the base class of downlink stages."""
+class DownlinkStage:
+    """Sends x_t itself, or with `bits` the change C(x_{t+1} − w_t) that devices add to w_t.
+
+    Its state is a `SentModel`; None without `bits`.
+    """
 
     settings: Downlink
+    seed: int
+    masked_by: Compressor | None  # the compressor whose shared mask confines each step
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
         """The stage's state for a model; raises ConfigError if the saved arrays do not fit it."""
-        return None
-
-    def broadcast(
-        self, model: Vector, sent: SentModel | None, round: int
-    ) -> tuple[Vector, int | None]:
-        """The model at which devices compute, and a checksum if they should verify their copy."""
-        dtype = self.settings.dtype
-        if dtype is None or model.dtype == dtype:
-            return model, None
-        largest = float(np.finfo(dtype).max)
-        return model.clip(-largest, largest).astype(dtype).astype(model.dtype), None
-
-    def advance(
-        self, sent: SentModel | None, model: Vector, stepped: Stepped, round: int, mask_key: bytes
-    ) -> SentModel | None:
-        """The stage's state after the server has stepped from `model` in this round."""
-        return None
-
-    def disclose_tasks(
-        self, coding: Coding, tasks: _Indices, permutation: _Indices
-    ) -> tuple[_Indices | None, _Indices | None]:
-        """The permutation, shape (N,), or each device's subsets, shape (N, d); one is None."""
-        if self.settings.permutation == "own":
-            return None, coding.subsets(tasks, permutation)
-        return permutation, None
-
-    def omits_identity(self, coding: Coding) -> bool:
-        """Return True if the permutation is sent only in rounds in which it is not the identity."""
-        is_fixed = isinstance(coding, Cyclic) and coding.tasks == "fixed"
-        return is_fixed and self.settings.permutation is None
-
-
-def downlink_stage(settings: Downlink, seed: int, masked_by: Compressor | None) -> FullModel:
-    """Select the downlink; `masked_by` is the compressor whose mask confines each step, if any."""
-    if settings.bits is None:
-        return FullModel(settings)
-    return _CompressedChanges(settings, seed, masked_by)
-
-
-@dataclass(frozen=True, slots=True)
-class _CompressedChanges(FullModel):
-    """Sends C(x_{t+1} − w_t), which server and devices add to w_t."""
-
-    seed: int
-    masked_by: Compressor | None
-
-    def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel:
+        if self.settings.bits is None:
+            return None
         if not saved:
             return SentModel.first(model)
         copy = saved.get("model")
@@ -228,13 +188,21 @@ class _CompressedChanges(FullModel):
     def broadcast(
         self, model: Vector, sent: SentModel | None, round: int
     ) -> tuple[Vector, int | None]:
-        assert sent is not None
-        return sent.model, model_checksum(sent.model) if round % _CHECKSUM_EVERY == 1 else None
+        """The model at which devices compute, and a checksum if they should verify their copy."""
+        if sent is not None:
+            return sent.model, model_checksum(sent.model) if round % _CHECKSUM_EVERY == 1 else None
+        dtype = self.settings.dtype
+        if dtype is None or model.dtype == dtype:
+            return model, None
+        largest = float(np.finfo(dtype).max)
+        return model.clip(-largest, largest).astype(dtype).astype(model.dtype), None
 
     def advance(
         self, sent: SentModel | None, model: Vector, stepped: Stepped, round: int, mask_key: bytes
-    ) -> SentModel:
-        assert sent is not None
+    ) -> SentModel | None:
+        """The stage's state after the server has stepped from `model` in this round."""
+        if sent is None:
+            return None
         new, draws = stepped.model, Draws(partial(run_generator, self.seed, Stream.DOWNLINK, round))
         if self.settings.keep is not None:
             largest = TopK(self.settings.keep).compress(new - sent.model, draws)
@@ -260,6 +228,19 @@ class _CompressedChanges(FullModel):
         if not count or size(count) + max_index_bytes(len(model), count) >= size(len(model)):
             return None
         return np.flatnonzero(is_changed) if changed is None else changed
+
+    def disclose_tasks(
+        self, coding: Coding, tasks: _Indices, permutation: _Indices
+    ) -> tuple[_Indices | None, _Indices | None]:
+        """The permutation, shape (N,), or each device's subsets, shape (N, d); one is None."""
+        if self.settings.permutation == "own":
+            return None, coding.subsets(tasks, permutation)
+        return permutation, None
+
+    def omits_identity(self, coding: Coding) -> bool:
+        """Return True if the permutation is sent only in rounds in which it is not the identity."""
+        is_fixed = isinstance(coding, Cyclic) and coding.tasks == "fixed"
+        return is_fixed and self.settings.permutation is None
 
 
 def add_change(model: Vector, change: Payload) -> Vector:

@@ -101,20 +101,19 @@ class LocalTraining(Objective):
         self, model: Vector, subsets: _Subsets, samples: Samples | None
     ) -> Vector:
         """The update of each subset, shape (len(subsets), Q); `samples` have shape (K, b)."""
-        own = [None if samples is None else samples[i : i + 1] for i in range(len(subsets))]
-        if self._local.optimizer is not None:
-            models = np.tile(model, (len(subsets), 1))
-            for row, trained in enumerate(models):
-                self.optimize(trained, subsets[[row]], own[row], {})
-            changes: Vector = np.subtract(model, models, out=models)
-            return changes
-        totals = np.empty((len(subsets), len(model)), self.dtype)
+        updates = np.empty((len(subsets), len(model)), self.dtype)
 
         def train(row: int) -> None:
-            self.sum_gradients(model, subsets[[row]], own[row], totals[row], self._all_steps)
+            task, update = (subsets[[row]], samples and samples[row : row + 1]), updates[row]
+            if self._local.optimizer is None:
+                self.sum_gradients(model, *task, update, self._all_steps)
+            else:
+                update[:] = model
+                self.optimize(update, *task, {})
+                np.subtract(model, update, out=update)
 
         map_rows(train, len(subsets), self.base.threads)
-        return totals
+        return updates
 
     @np.errstate(over="ignore", invalid="ignore")  # each thread has its own setting
     def sum_gradients(

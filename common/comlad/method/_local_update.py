@@ -5,10 +5,10 @@ other devices in the batch.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Protocol, Self, cast
+from typing import Any, NamedTuple, Protocol, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,14 +16,7 @@ from numpy.typing import NDArray
 from comlad.coding import Coding
 from comlad.compression import Payload
 from comlad.config import has_shortcut
-from comlad.estimators import (
-    LAST_MODEL,
-    Estimator,
-    LocalGradient,
-    StateVectors,
-    Vector,
-    start_model,
-)
+from comlad.estimators import LAST_MODEL, Estimator, LocalGradient, StateVectors, Vector
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
 from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
@@ -31,6 +24,8 @@ from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rou
 # The gradient of each device, and the new state of its optimizer (empty without one).
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 
+# The size of the sample count that follows the index bytes of a weighted update.
+SAMPLES_TRAILER_BYTES = 8
 # From this number of parameters on, computing only the coordinates that are sent saves time.
 _LARGE = 2**14
 
@@ -88,7 +83,8 @@ class LocalUpdate:
             gradient.buffers = stage.objective.trained_buffers()
             return gradient, state
 
-        return _train_each(train, len(states), self.objective.threads)
+        updates, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
+        return list(updates), trained
 
     def _with_buffers(self, buffers: Vector) -> Self:
         objective = self.objective.with_buffers(buffers)
@@ -126,8 +122,9 @@ class LocalUpdate:
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         """The coded gradient of each device at a model, shape (M, width)."""
         if batch.samples is None:
-            needed, rows = _distinct_subsets(batch.subsets, self.device_count)
+            needed = np.bincount(batch.subsets.ravel()).nonzero()[0]  # faster than np.unique
             gradients = self.update_objective.gradients(model, needed)
+            rows = needed.searchsorted(batch.subsets)
         else:
             rows = np.arange(batch.subsets.size).reshape(batch.subsets.shape)
             sampled = cast("FiniteSumObjective", self.update_objective)
@@ -189,13 +186,101 @@ class ModelChanges(PseudoGradients):
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
-            own = start_model(self.estimator, batch.model, states[row])
+            own = self.estimator.start_model(batch.model, states[row])
             task = batch.subsets[row], batch.samples_of(row)
             steps = None if batch.steps is None else batch.steps[row]
             state = self.update_objective.optimize(own, *task, states[row], steps)
             return LocalGradient(batch.model, np.subtract(batch.model, own, out=own)), state
 
-        return _train_each(train, len(states), self.objective.threads)
+        updates, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
+        return list(updates), trained
+
+
+class ScriptResult(NamedTuple):
+    """A script's answer to a round.
+
+    Args:
+        metrics: The numbers that it reported about the model that it received.
+        samples: The size of its training set; 0 if updates are not weighted.
+        change: The model that it received minus the trained one, shape (Q,); None for no update.
+        buffers: Its buffers after training, shape (B,).
+    """
+
+    metrics: Mapping[str, float]
+    samples: int = 0
+    change: Vector | None = None
+    buffers: Vector | None = None
+
+
+class Script(Protocol):
+    """A training script that runs concurrently with the caller.
+
+    Attributes:
+        initial: The weights with which it has joined, shape (Q,); None after its first round.
+    """
+
+    initial: Vector | None
+
+    def start(self, round: int, plan_id: int, model: Vector, buffers: Vector) -> None:
+        """Let the script train from this model, unless it has just done so for the same plan."""
+
+    def result(self) -> ScriptResult:
+        """Wait for the result of the latest round; it has no update if the script has exited."""
+
+    def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        """Give the script the final model, and wait for its metrics."""
+
+
+class Scripts(dict[int, Script]):
+    """The script of each device by id, as a `SiteEvaluator`."""
+
+    def round_metrics(
+        self, device: int, round: int, model: Vector, buffers: Vector
+    ) -> Mapping[str, float]:
+        return self[device].result().metrics
+
+    def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        return self[device].finish(model, buffers)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class ScriptUpdate(LocalUpdate):
+    """Returns x_t − y, where y is the model that a device's script has trained.
+
+    `scripts` is empty until the program that starts the scripts adds them.
+    """
+
+    estimator: Estimator
+    scripts: Scripts
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        scripts = [self.scripts[device] for device in batch.subsets[:, 0].tolist()]
+        updates = []
+        for script, state in zip(scripts, states, strict=True):  # they train at the same time
+            start = self.estimator.start_model(batch.model, state)
+            script.start(batch.round, batch.plan_id, start, batch.buffers)
+            updates.append(LocalGradient(batch.model, np.subtract(batch.model, start, out=start)))
+        for script, update in zip(scripts, updates, strict=True):
+            if (result := script.result()).change is not None:
+                update.gradient += result.change
+                update.buffers = result.buffers
+        return updates, [{}] * len(updates)
+
+    def declined(self, devices: Sequence[int]) -> set[int]:
+        return {device for device in devices if self.scripts[device].result().change is None}
+
+    def outgoing(
+        self, devices: Sequence[int], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        """Drop the payloads of skipped rounds, and append the sample counts, if there are any."""
+        return [*map(_outgoing, (self.scripts[i].result() for i in devices), payloads)]
+
+
+def _outgoing(result: ScriptResult, payload: Payload | None) -> Payload | None:
+    if payload is None or result.change is None:
+        return None
+    trailer = result.samples.to_bytes(SAMPLES_TRAILER_BYTES, "little") if result.samples else b""
+    return replace(payload, index_bytes=payload.index_bytes + trailer)
 
 
 class _LazyGradients(LocalUpdate):
@@ -224,7 +309,7 @@ class _LazyVector:
         return len(self.batch.model)
 
     def __rmul__(self, factor: float) -> "_LazyVector":
-        return _LazyVector(self.stage, self.batch, self.row, factor * self.factor)
+        return replace(self, factor=factor * self.factor)
 
     def __getitem__(self, indices: NDArray[Any]) -> Vector:
         stage, subsets = self.stage, self.batch.subsets[self.row]
@@ -233,22 +318,3 @@ class _LazyVector:
         rows, task = np.arange(len(subsets))[None], self.batch.tasks[[self.row]]
         values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
         return values if self.factor == 1 else self.factor * values
-
-
-def _train_each(
-    train: Callable[[int], tuple[LocalGradient, StateVectors]], count: int, threads: int
-) -> LocalResult:
-    gradients, states = zip(*map_rows(train, count, threads), strict=True)
-    return list(gradients), states
-
-
-def _distinct_subsets(
-    subsets: NDArray[np.intp], count: int
-) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-    """The distinct subsets of all tasks, and the positions of each task's subsets among them."""
-    if len(subsets) == 1:  # the subsets of one task are distinct
-        return subsets[0], np.arange(subsets.size)[None]
-    is_needed = np.zeros(count, bool)
-    is_needed[subsets] = True
-    (distinct,) = is_needed.nonzero()
-    return distinct, subsets if len(distinct) == count else np.searchsorted(distinct, subsets)

@@ -12,10 +12,16 @@ from comlad.coding import Coding, DecodableCoding, coded_dtype
 from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
 from comlad.estimators import Estimator, Vector
 from comlad.method._aggregator import RoundAggregator
-from comlad.method._downlink import FullModel
+from comlad.method._downlink import DownlinkStage
 from comlad.method._local_steps import Local
-from comlad.method._local_update import GradientPairs, LocalUpdate, ModelChanges, PseudoGradients
-from comlad.method._script_update import Scripts, ScriptUpdate
+from comlad.method._local_update import (
+    GradientPairs,
+    LocalUpdate,
+    ModelChanges,
+    PseudoGradients,
+    Scripts,
+    ScriptUpdate,
+)
 from comlad.method._server_optimizer import ServerOptimizer
 from comlad.method._tasks import Minibatches
 from comlad.problems import ExternalObjective, Objective
@@ -136,7 +142,7 @@ class Method(DeviceMethod):
         robust_buffers: If true, buffers get the median of the replies instead of their mean.
     """
 
-    downlink: FullModel
+    downlink: DownlinkStage
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
     seed: int
