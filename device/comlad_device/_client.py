@@ -41,7 +41,6 @@ from comlad.wire import (
     ModelCopy,
     ModelMismatchError,
     ReadyClaims,
-    Resume,
     RoundDecoder,
     Welcome,
     decode_welcome,
@@ -198,8 +197,8 @@ class Client:
                 reason = "the first message is not a Welcome"
                 raise MessageError(reason, key="event", code="unexpected")
             stream.token = response.welcome.token
-            if self._joined is not None and (offer := Resume.of(response.welcome)):
-                await self._resume(stream, connector, self._joined, offer)
+            if self._joined is not None and response.welcome.HasField("resume"):
+                await self._resume(stream, connector, self._joined, response.welcome.resume)
             else:
                 self._joined = await self._join(stream, connector, response.welcome)
             return await self._reply_to_rounds(stream, self._joined)
@@ -256,13 +255,13 @@ class Client:
         await self._pending.send(stream)
 
     async def _resume(
-        self, stream: TrainStream, connector: Connector, joined: _Joined, offer: Resume
+        self, stream: TrainStream, connector: Connector, joined: _Joined, offer: pb.Resume
     ) -> None:
         """Send Ready with the part of the round that this process has, and continue its reply."""
         has_reply = self._pending.plan_id == offer.plan_id
         resume = joined.decoder.incomplete
         if has_reply or self._assignment is not None:
-            resume = Resume(offer.plan_id, has_round=True)
+            resume = pb.Resume(plan_id=offer.plan_id, has_round=True)
         model_id = None if self._model is None else self._model.id
         claims = joined.claims._replace(model_id=model_id, resume=resume)
         await stream.write([encode_ready(claims)])

@@ -33,8 +33,8 @@ from comlad.wire import (
     decode_estimator_state,
     encode_state_request,
     estimator_state_bound,
-    is_state_chunk,
     parse_state_chunk,
+    starts_with_event,
 )
 from comlad_server._connections import Connections
 from comlad_server._hooks import ServerHook
@@ -159,7 +159,7 @@ class Audits(ServerHook):
 
     def receive(self, stream: Stream, data: bytes) -> bool:
         """Receive a StateChunk. One that arrives too late is dropped."""
-        if not (self._auditor.has_commitments and is_state_chunk(data)):
+        if not (self._auditor.has_commitments and starts_with_event(data, "state_chunk")):
             return False
         chunk, status = parse_state_chunk(data), Status.RESOURCE_EXHAUSTED
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))

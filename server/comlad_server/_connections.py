@@ -13,10 +13,10 @@ from comlad.estimators import StateVectors
 from comlad.method import ScriptUpdate
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
+from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     DECLINED,
     WORKING,
-    Resume,
     encode_checkpoints,
     encode_finished,
     ends_reply,
@@ -153,7 +153,7 @@ class Connections:
 
     # The interface for TrainingService.
 
-    def join(self, stream: Stream, *, replace: bool = False) -> Resume | None:
+    def join(self, stream: Stream, *, replace: bool = False) -> pb.Resume | None:
         """Register the devices of a new stream, and return the offer to continue their round.
 
         The stream takes over from older streams of the same process. With `replace`, which requires
@@ -196,7 +196,7 @@ class Connections:
             self.roster.readmit(device)
         return self.dispatcher.joined(stream)
 
-    def set_ready(self, stream: Stream, resume: Resume | None = None) -> None:
+    def set_ready(self, stream: Stream, resume: pb.Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
         self.ready.add(stream)
         self.ready_devices.update(stream.devices)

@@ -12,7 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from comlad.engine import SILENCE_S, Roster
 from comlad.runs import ByteCount
 from comlad.session import OpenRound
-from comlad.wire import Resume, Uploads
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import Uploads
 from comlad_server._exchanges import Exchange, Progress
 from comlad_server._limits import StragglerPolicy
 from comlad_server._stream import Stream
@@ -84,17 +85,18 @@ class Dispatcher:
         exchange = self._exchanges.get(stream.devices[0])
         return exchange if exchange is not None and exchange.is_owed else None
 
-    def joined(self, stream: Stream) -> Resume | None:
+    def joined(self, stream: Stream) -> pb.Resume | None:
         """Offer a new stream to continue its process's exchange, and abandon all others."""
         opened, offer = self.opened, None
         for exchange in self._exchanges_of(stream.devices):
             if opened and exchange.can_resume(stream.devices, stream.process_key, opened):
-                offer = Resume(exchange.plan_id, opened.inbox.received(stream.devices))
+                received = opened.inbox.uploads.received(stream.devices)
+                offer = pb.Resume(plan_id=exchange.plan_id, offset=received)
             else:
                 self._abandon(exchange)
         return offer
 
-    def ready(self, stream: Stream, resume: Resume | None) -> None:
+    def ready(self, stream: Stream, resume: pb.Resume | None) -> None:
         """Continue a stream's exchange if its process accepted the offer, or begin a new one."""
         opened, exchange, now = self.opened, self.owed_by(stream), self._clock()
         if exchange is not None and not self._resume(stream, exchange, resume):
@@ -214,7 +216,7 @@ class Dispatcher:
         self._roster.sent(opened.cohort, [devices[i] for i in slots or range(len(devices))], now)
         stream.send_round(opened.broadcast, self._byte_count, base)
 
-    def _resume(self, stream: Stream, exchange: Exchange, resume: Resume | None) -> bool:
+    def _resume(self, stream: Stream, exchange: Exchange, resume: pb.Resume | None) -> bool:
         """Continue an exchange on a new stream; return False if it has to begin again."""
         if resume is None or resume.plan_id != exchange.plan_id:
             return False
@@ -236,7 +238,7 @@ class Dispatcher:
         exchange.is_owed, exchange.broadcast = False, None
         self._overdue.difference_update(exchange.devices)
         if self.opened is not None:
-            self.opened.inbox.leave(exchange.devices)
+            self.opened.inbox.uploads.forget(exchange.devices)
 
     def _give_up_disconnected(self, devices: Iterable[int]) -> None:
         now = self._clock()

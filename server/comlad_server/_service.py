@@ -24,11 +24,11 @@ from comlad.wire import (
     encode_estimator_state,
     encode_scaled_problem,
     encode_welcome,
-    is_report,
     parse_join,
     parse_ready,
     parse_request,
     shared_welcome,
+    starts_with_event,
 )
 from comlad_server._connections import Connections
 from comlad_server._device_claims import Fingerprints
@@ -236,7 +236,7 @@ class TrainingService:
             await self._admit(stream, claims)
             while (data := await context.read()) is not _END:
                 stream.message_bytes += len(data)
-                if is_report(data):
+                if starts_with_event(data, "report"):
                     connections.receive_report(stream, data)
                 elif not any(hook.receive(stream, data) for hook in connections.hooks):
                     connections.receive(stream, data)

@@ -61,7 +61,7 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
 ) -> None:
     errors = iter([1e-9])
     monkeypatch.setattr(
-        "comlad.wire._model_copy.add_change",
+        "comlad.wire._round_decoder.add_change",
         lambda *given, **options: add_change(*given, **options) + next(errors, 0),
     )
 

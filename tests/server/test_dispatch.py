@@ -10,7 +10,8 @@ from samples import small
 from comlad.engine import SILENCE_S, Devices
 from comlad.errors import MessageError
 from comlad.session import OpenRound, Session
-from comlad.wire import Broadcast, Resume
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import Broadcast
 from comlad_server._dispatch import Dispatcher
 from comlad_server._stream import Stream
 
@@ -73,7 +74,7 @@ class Server:
     def leave(self, device: int) -> None:
         self.dispatcher.left(self.streams.pop(device))
 
-    def join(self, device: int, key: bytes = KEY) -> Resume | None:
+    def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:
         self.streams[device] = RecordingStream(device, key)
         return self.dispatcher.joined(self.streams[device])
 
@@ -235,9 +236,9 @@ class TestDisconnectedProcess:
         plan_id = server.opened.plan.plan_id
         server.leave(0)
 
-        assert server.join(0) == Resume(plan_id, 0)
+        assert server.join(0) == pb.Resume(plan_id=plan_id, offset=0)
 
-        server.dispatcher.ready(server.streams[0], Resume(plan_id, 70_000))
+        server.dispatcher.ready(server.streams[0], pb.Resume(plan_id=plan_id, offset=70_000))
 
         assert server.streams[0].rounds == [(plan_id, 70_000)]
         assert 0 in server.dispatcher.awaited
@@ -247,7 +248,9 @@ class TestDisconnectedProcess:
         server.leave(0)
         server.join(0)
 
-        server.dispatcher.ready(server.streams[0], Resume(server.opened.plan.plan_id, 0, True))
+        server.dispatcher.ready(
+            server.streams[0], pb.Resume(plan_id=server.opened.plan.plan_id, has_round=True)
+        )
 
         assert server.streams[0].rounds == []
 
@@ -260,7 +263,7 @@ class TestDisconnectedProcess:
         server.leave(0)
         offer = server.join(0, key)
 
-        server.dispatcher.ready(server.streams[0], Resume(plan_id ^ plan, offset))
+        server.dispatcher.ready(server.streams[0], pb.Resume(plan_id=plan_id ^ plan, offset=offset))
 
         assert (offer is not None) == (key == KEY)
         assert server.streams[0].rounds == [(plan_id, 0)]

@@ -9,7 +9,8 @@ from comlad.engine import RoundPlan
 from comlad.method import Downlink, SentModel
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, encode_checkpoints
+from comlad.wire import Broadcast, encode_checkpoints
+from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_server._stream import Stream
 
 Q = MAX_MESSAGE_BYTES // 8 + 1

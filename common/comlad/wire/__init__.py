@@ -4,19 +4,18 @@ No data from a peer is trusted until this package has validated it.
 """
 
 from comlad.wire._arrays import (
+    STATE_CHUNK_BYTES,
     DatasetDigest,
     EncodedDataset,
+    count_state_message,
     decode_dataset,
     decode_estimator_state,
+    decode_final_model,
     encode_dataset,
     encode_estimator_state,
-    estimator_state_bound,
-)
-from comlad.wire._audited_states import (
-    STATE_CHUNK_BYTES,
-    count_state_message,
+    encode_final_model,
     encode_state_request,
-    is_state_chunk,
+    estimator_state_bound,
     parse_state_chunk,
     state_chunks,
 )
@@ -28,29 +27,22 @@ from comlad.wire._control import (
     PROCESS_KEY_BYTES,
     WORKING,
     ReadyClaims,
-    Resume,
+    check_metrics,
     encode_checkpoints,
     encode_finished,
     encode_join,
     encode_ready,
+    encode_report,
     parse_join,
     parse_ready,
+    parse_report,
     parse_request,
     parse_response,
 )
-from comlad.wire._inbox import Inbox
-from comlad.wire._model_copy import ModelCopy, ModelMismatchError
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad.wire._reports import (
-    check_metrics,
-    decode_final_model,
-    encode_final_model,
-    encode_report,
-    is_report,
-    parse_report,
-)
-from comlad.wire._round_decoder import RoundDecoder
+from comlad.wire._pieces import starts_with_event
+from comlad.wire._round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
 from comlad.wire._uplink import (
+    Inbox,
     ends_reply,
     is_empty_reply,
     reply_bound,
@@ -70,7 +62,6 @@ from comlad.wire._welcome import (
 __all__ = [
     "DECLINED",
     "MAX_JOIN_BYTES",
-    "MAX_MESSAGE_BYTES",
     "PROCESS_KEY_BYTES",
     "STATE_CHUNK_BYTES",
     "WORKING",
@@ -81,7 +72,6 @@ __all__ = [
     "ModelCopy",
     "ModelMismatchError",
     "ReadyClaims",
-    "Resume",
     "RoundDecoder",
     "Uploads",
     "Welcome",
@@ -105,8 +95,6 @@ __all__ = [
     "ends_reply",
     "estimator_state_bound",
     "is_empty_reply",
-    "is_report",
-    "is_state_chunk",
     "parse_join",
     "parse_ready",
     "parse_report",
@@ -117,6 +105,7 @@ __all__ = [
     "reply_messages",
     "reply_size",
     "shared_welcome",
+    "starts_with_event",
     "state_chunks",
     "transport_bound",
     "with_scaled_problem",

@@ -1,7 +1,8 @@
-"""Encode and decode named arrays: the training data, and estimator states."""
+"""Encode and decode named arrays: the training data, the final model, and estimator states."""
 
 import hashlib
-from collections.abc import Iterator
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
@@ -9,27 +10,32 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.audit import StateRequest
 from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import StateVectors
+from comlad.estimators import StateVectors, Vector
 from comlad.method import COUNTERS
-from comlad.problems import Arrays
-from comlad.v1 import dataset_pb2 as pb
-from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
+from comlad.problems import Arrays, Objective
+from comlad.runs import ByteCount, Direction, MessagePart
+from comlad.v1 import dataset_pb2
+from comlad.v1 import training_pb2 as pb
+from comlad.wire._control import parse_event
 from comlad.wire._pieces import as_field, parse, total_size, windows
 
 # A disconnect loses the chunk in transit, which takes 1 s at 0.5 Mbit/s.
 ARRAYS_CHUNK_BYTES = 2**16
+# For audits; below the smallest message limit that a server can have.
+STATE_CHUNK_BYTES = 2**15
 
-_TYPES: dict["pb.ElementType.ValueType", np.dtype[Any]] = {
-    pb.ELEMENT_TYPE_FLOAT64: np.dtype("<f8"),
-    pb.ELEMENT_TYPE_FLOAT32: np.dtype("<f4"),
-    pb.ELEMENT_TYPE_INT64: np.dtype("<i8"),
-    pb.ELEMENT_TYPE_UINT8: np.dtype("u1"),
+_TYPES: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
+    dataset_pb2.ELEMENT_TYPE_FLOAT64: np.dtype("<f8"),
+    dataset_pb2.ELEMENT_TYPE_FLOAT32: np.dtype("<f4"),
+    dataset_pb2.ELEMENT_TYPE_INT64: np.dtype("<i8"),
+    dataset_pb2.ELEMENT_TYPE_UINT8: np.dtype("u1"),
 }
 _CODES = {dtype: code for code, dtype in _TYPES.items()}
-# An upper bound on the bytes for the name, type and shape of a state vector.
-_FRAMING = 256
+# Upper bounds on the bytes around a state vector (name, type and shape), and around a StateChunk.
+_FRAMING, _CHUNK_FRAMING = 256, 64
 # These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
 # encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
 _PER_SUBSET, _RUN_CODED = ("sizes", "scales"), range(2**8, 2**24)
@@ -58,12 +64,31 @@ class EncodedDataset:
     def chunks(self, offset: int = 0) -> Iterator[tuple[bytes, int]]:
         """Yield each serialized FetchDatasetResponse from `offset` on, and its payload size."""
         for chunk in windows(self.pieces, ARRAYS_CHUNK_BYTES, offset):
-            yield FetchDatasetResponse(chunk=chunk).SerializeToString(), len(chunk)
+            yield pb.FetchDatasetResponse(chunk=chunk).SerializeToString(), len(chunk)
 
 
 def encode_dataset(arrays: Arrays) -> EncodedDataset:
     """Serialize named arrays; raises ConfigError if one has an unsupported dtype."""
-    return EncodedDataset(_encode(arrays))
+    pieces: list[Buffer] = []
+    for name in sorted(arrays):
+        array = arrays[name]
+        dtype = array.dtype.newbyteorder("<")
+        if dtype not in _CODES:
+            message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
+            raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
+        head = dataset_pb2.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
+        if name in _PER_SUBSET and array.ndim == 1 and len(array) in _RUN_CODED:
+            (changes,) = (array[1:] != array[:-1]).nonzero()
+            if len(changes) < len(array) // 4:
+                ends = [*changes.tolist(), len(array) - 1]
+                head.run_lengths.extend([end - last for last, end in pairwise([-1, *ends])])
+                array = array.take(ends)
+        fields: list[Buffer] = [head.SerializeToString()]
+        if array.size:
+            data = np.ascontiguousarray(array, dtype).reshape(-1).view(np.uint8).data
+            fields += as_field(dataset_pb2.Array.DATA_FIELD_NUMBER, [data])
+        pieces += as_field(dataset_pb2.Dataset.ARRAYS_FIELD_NUMBER, fields)
+    return EncodedDataset(pieces)
 
 
 def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
@@ -74,16 +99,42 @@ def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
     return _decode(data, has_runs=True)
 
 
+def encode_final_model(
+    rounds: int, model: Vector, buffers: Vector, description: Mapping[str, Any] | None
+) -> tuple[bytes, DatasetDigest, EncodedDataset]:
+    """The serialized FinalModel message, and the dataset that it describes with its digest."""
+    text = np.frombuffer(json.dumps(description).encode(), np.uint8)
+    dataset = encode_dataset({"model": model, "buffers": buffers, "description": text})
+    digest = dataset.digest()
+    final = pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256)
+    return pb.TrainResponse(final_model=final).SerializeToString(), digest, dataset
+
+
+def decode_final_model(
+    arrays: Arrays, objective: Objective
+) -> tuple[Vector, Vector, dict[str, Any] | None]:
+    """The final model, its buffers and its model.json; raises MessageError if malformed."""
+    sizes = {"model": objective.dimension, "buffers": len(objective.initial_buffers())}
+    for name, size in sizes.items():
+        if name not in arrays or arrays[name].dtype.kind != "f" or arrays[name].shape != (size,):
+            message = f"the final model's array {name!r} must have {size} floats"
+            raise MessageError(message, key="arrays", code="wrong-size")
+    try:
+        description = dict(json.loads(arrays["description"].tobytes()) or {})
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
+        raise MessageError(f"the final model.json is malformed ({error})", key="arrays") from error
+    return arrays["model"], arrays["buffers"], description
+
+
 def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
     """Yield each serialized FetchEstimatorStateResponse and its number of payload bytes."""
-    data = b"".join(_encode(state))  # a copy, since later rounds may change the vectors
+    data = b"".join(encode_dataset(state).pieces)  # a copy: later rounds may change the vectors
     # Count the framing first, so that an interrupted transfer never overcounts the payload.
-    framing, start = len(data) - sum(vector.nbytes for vector in state.values()), 0
-    for chunk in windows([data], ARRAYS_CHUNK_BYTES):
-        end = start + len(chunk)
-        payload = max(end - framing, 0) - max(start - framing, 0)
-        yield FetchEstimatorStateResponse(chunk=chunk).SerializeToString(), payload
-        start = end
+    framing = len(data) - sum(vector.nbytes for vector in state.values())
+    for start in range(0, len(data), ARRAYS_CHUNK_BYTES):
+        chunk = data[start : start + ARRAYS_CHUNK_BYTES]
+        payload = len(chunk[max(framing - start, 0) :])
+        yield pb.FetchEstimatorStateResponse(chunk=chunk).SerializeToString(), payload
 
 
 def estimator_state_bound(width: int, vectors: int) -> int:
@@ -105,37 +156,41 @@ def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float6
     return cast("StateVectors", arrays)
 
 
-def _encode(arrays: Arrays) -> list[Buffer]:
-    """The pieces of a serialized Dataset."""
-    pieces: list[Buffer] = []
-    for name in sorted(arrays):
-        array = arrays[name]
-        dtype = array.dtype.newbyteorder("<")
-        if dtype not in _CODES:
-            message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
-            raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
-        head = pb.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
-        if name in _PER_SUBSET and array.ndim == 1 and len(array) in _RUN_CODED:
-            (changes,) = (array[1:] != array[:-1]).nonzero()
-            if len(changes) < len(array) // 4:
-                ends = [*changes.tolist(), len(array) - 1]
-                head.run_lengths.extend([end - last for last, end in pairwise([-1, *ends])])
-                array = array.take(ends)
-        fields: list[Buffer] = [head.SerializeToString()]
-        if array.size:
-            data = np.ascontiguousarray(array, dtype).reshape(-1).view(np.uint8).data
-            fields += as_field(pb.Array.DATA_FIELD_NUMBER, [data])
-        pieces += as_field(pb.Dataset.ARRAYS_FIELD_NUMBER, fields)
-    return pieces
+def encode_state_request(request: StateRequest) -> bytes:
+    message = pb.StateRequest(device_id=request.device, sha256=request.digest)
+    return pb.TrainResponse(state_request=message).SerializeToString()
+
+
+def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
+    """Yield the response to an audit's request; `state` is None if the device no longer has it."""
+    (device, digest), pieces = request, encode_dataset(state or {}).pieces
+    left = total_size(pieces)
+    for data in windows(pieces, STATE_CHUNK_BYTES) if left else [b""]:
+        left -= len(data)
+        chunk = pb.StateChunk(device_id=device, sha256=digest, data=data, last=not left)
+        yield pb.TrainRequest(state_chunk=chunk).SerializeToString()
+
+
+def parse_state_chunk(data: bytes) -> pb.StateChunk:
+    """Parse a StateChunk; raises MessageError if it is too large or malformed."""
+    return parse_event(data, "state_chunk", STATE_CHUNK_BYTES + _CHUNK_FRAMING).state_chunk
+
+
+def count_state_message(
+    byte_count: ByteCount, direction: Direction, stream: Sequence[int], device: int, message: bytes
+) -> None:
+    """Count a StateRequest or StateChunk as message bytes of a device, but not as payload."""
+    part = MessagePart(stream.index(device), 0, len(message))
+    byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
 def _decode(data: bytes, *, has_runs: bool = False) -> Arrays:
     # Drop repeated names first, so that a short message cannot be expanded many times.
-    arrays = {array.name: array for array in parse(pb.Dataset, data).arrays}
+    arrays = {array.name: array for array in parse(dataset_pb2.Dataset, data).arrays}
     return {name: _decode_array(array, has_runs) for name, array in arrays.items()}
 
 
-def _decode_array(array: pb.Array, has_runs: bool) -> NDArray[Any]:
+def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
     dtype, shape, data = _TYPES.get(array.element_type), tuple(array.shape), array.data
     if dtype is None:
         message = f"the array {array.name!r} has the unknown element type {array.element_type}"

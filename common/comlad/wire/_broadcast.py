@@ -7,6 +7,7 @@ the encoded chunks that contain none of their own fields, so the memory per stre
 with the model.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
@@ -53,13 +54,10 @@ class Broadcast:
     def __init__(
         self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
     ) -> None:
-        self.plan_id, sent = plan.plan_id, plan.sent
-        self.model_id, self.has_updates = plan.plan_id, sent is not None
-        self._bases: list[int | None] = []  # the earlier models that updates can start from
-        if sent is not None:
-            self.model_id = sent.id
-            self._bases = [*(update.base for update in sent.updates), sent.id]
-        self._plan = plan
+        self._plan, self.plan_id, sent = plan, plan.plan_id, plan.sent
+        self.model_id, self.has_updates = sent.id if sent else plan.plan_id, sent is not None
+        # The models that updates can start from.
+        self._bases: list[int | None] = [*(u.base for u in sent.updates), sent.id] if sent else []
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
         if previous is not None:
@@ -81,10 +79,7 @@ class Broadcast:
         """Yield (message or chunk, is last) for a stream that has the model with id `last_sent`.
 
         `byte_count` is called for each chunk, because the next round may open before all are sent.
-        An interrupted Round continues from byte `offset`, given the same `stream` and `last_sent`.
-
-        Raises:
-            ValueError: The offset is not below `size`.
+        An interrupted Round continues from byte `offset` < `size`, given the same stream and model.
         """
         for each in self._encode(self._shared_for(last_sent), stream, offset):
             message, parts = self._joined(each), each.parts
@@ -139,15 +134,12 @@ class Broadcast:
         self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
     ) -> None:
         """Count the bytes that `messages` would send; `models` has each stream's model id."""
-        groups = [(self._full, streams)]
-        if self._changes or self.has_updates:
-            by_model: dict[int | None, list[_Stream]] = {}
-            for stream in streams:
-                by_model.setdefault(models.get(stream), []).append(stream)
-            groups = [(self._shared_for(model), group) for model, group in by_model.items()]
-        for shared, group in groups:
+        by_model = defaultdict(list)
+        for stream in streams:
+            by_model[models.get(stream)].append(stream)
+        for model, group in by_model.items():
             for alike in alike_streams(group, self._own_sizes):
-                for pieces, payload, parts, _ in self._encode(shared, alike[0]):
+                for pieces, payload, parts, _ in self._encode(self._shared_for(model), alike[0]):
                     size = total_size(pieces)
                     counter.add_message(Direction.DOWN, alike, size, payload, parts)
 
@@ -207,17 +199,13 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
 
 def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:
     """The fields of a Round that are specific to one stream."""
-    slots, message = plan.slots_for(devices), pb.Round()
-    rows = list(devices) if slots is None else [devices[slot] for slot in slots]
-    message.slots.extend(slots or ())
-    message.tasks.extend(plan.tasks[rows].tolist())
-    if plan.mask_keys:
-        message.mask_keys = b"".join([plan.mask_keys[row] for row in rows])
-    if plan.subsets is not None:
-        message.subsets = plan.subsets[rows].astype(index_type(len(plan.tasks))).tobytes()
-    if plan.last_accepted is not None:
-        message.last_accepted.extend([plan.last_accepted[row].next_round for row in rows])
-        message.state_checksums.extend([plan.last_accepted[row].checksum for row in rows])
+    own = plan.assignment_for(devices)
+    message = pb.Round(slots=own.slots, tasks=own.tasks.tolist(), mask_keys=b"".join(own.mask_keys))
+    if own.subsets is not None:
+        message.subsets = own.subsets.astype(index_type(len(plan.tasks))).tobytes()
+    for next_round, checksum in own.last_accepted or ():
+        message.last_accepted.append(next_round)
+        message.state_checksums.append(checksum)
     return message.SerializeToString()
 
 

@@ -68,11 +68,7 @@ class Assembly:
         return 0
 
     def add(self, chunk: Chunk) -> memoryview | None:
-        """Add the next chunk, and return the message once it is complete.
-
-        Raises:
-            MessageError: The chunk is out of order, too small or too large. The message is lost.
-        """
+        """Add the next chunk; return the message once it is complete, or raise MessageError."""
         data, is_last, offset = chunk.data, chunk.last, self.size
         if chunk.plan_id != self.plan_id:
             message = f"expected a chunk of plan {self.plan_id}, but got plan {chunk.plan_id}"
@@ -144,7 +140,7 @@ class Uploads:
         return message
 
     def received(self, stream: _Stream) -> int:
-        """The size in bytes of the stream's incomplete reply so far."""
+        """The bytes of a stream's incomplete reply, from which it continues after a reconnect."""
         return self._assemblies[stream].size if stream in self._assemblies else 0
 
     def fail(self, stream: _Stream) -> None:

@@ -1,6 +1,7 @@
-"""Parse the messages of a Train stream, and encode its control messages."""
+"""Parse the messages of a Train stream; encode its control messages and the devices' Reports."""
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -9,6 +10,7 @@ from comlad.config import PeerIdentity
 from comlad.datasets import Scales
 from comlad.engine import Arithmetic
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
+from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import parse, require_size, too_large
 
@@ -24,24 +26,9 @@ DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
 _MAX_SAMPLES = 2**53
 # Up to this magnitude, sums of squares stay finite.
 _MAX_SCALE = 1e100
-
-
-class Resume(NamedTuple):
-    """The progress of an interrupted round; see Resume in training.proto."""
-
-    plan_id: int
-    offset: int = 0
-    has_round: bool = False
-
-    @classmethod
-    def of(cls, message: pb.Ready | pb.Welcome) -> "Resume | None":
-        """The field `resume` of a message, if it is set."""
-        if not message.HasField("resume"):
-            return None
-        return cls(message.resume.plan_id, message.resume.offset, message.resume.has_round)
-
-    def to_message(self) -> pb.Resume:
-        return pb.Resume(**self._asdict())
+_MAX_METRICS, _MAX_NAME_BYTES = 32, 64
+# An upper bound on the bytes per device in a Report, and on its remaining bytes.
+_DEVICE_BYTES = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
 
 
 class ReadyClaims(NamedTuple):
@@ -57,7 +44,7 @@ class ReadyClaims(NamedTuple):
     audited: bool = False
     model_id: int | None = None
     adds_noise: bool = False
-    resume: Resume | None = None
+    resume: pb.Resume | None = None
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
@@ -65,6 +52,14 @@ def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
     if len(data) > max_bytes:
         raise too_large(len(data), max_bytes)
     return parse(pb.TrainRequest, data)
+
+
+def parse_event(data: bytes, event: str, max_bytes: int) -> pb.TrainRequest:
+    """Parse a message that `starts_with_event`. Protobuf lets a later event replace the first."""
+    request = parse_request(data, max_bytes)
+    if request.WhichOneof("event") != event:
+        raise MessageError(f"{event} must be the only event in its message", key="event")
+    return request
 
 
 def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
@@ -124,6 +119,8 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
     ready = request.ready
     require_size("Ready.arithmetic_sha256", len(ready.arithmetic_sha256), 0, 32)
     require_size("Ready.scales", len(ready.scales), 0, devices, unit="entries")
+    sent = ready.resume  # copied, because it would keep the whole message in memory
+    resume = pb.Resume(plan_id=sent.plan_id, offset=sent.offset, has_round=sent.has_round)
     return ReadyClaims(
         _parse_counts("samples", ready.samples, devices, needs_samples or bool(ready.held_out)),
         _parse_counts("held_out", ready.held_out, devices, is_required=False),
@@ -132,7 +129,7 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
         ready.audited,
         ready.model_id if ready.HasField("model_id") else None,
         ready.adds_noise,
-        Resume.of(ready),
+        resume if ready.HasField("resume") else None,
     )
 
 
@@ -170,17 +167,10 @@ def encode_join(
 
 
 def encode_ready(claims: ReadyClaims) -> bytes:
-    ready = pb.Ready(
-        samples=claims.samples,
-        held_out=claims.held_out,
-        scales=[np.array(each or (), "<f8").tobytes() for each in claims.scales],
-        arithmetic_sha256=claims.arithmetic.fingerprint,
-        build=claims.arithmetic.build,
-        audited=claims.audited,
-        model_id=claims.model_id,
-        adds_noise=claims.adds_noise,
-        resume=claims.resume.to_message() if claims.resume else None,
-    )
+    fields = claims._asdict()
+    fields["scales"] = [np.array(each or (), "<f8").tobytes() for each in claims.scales]
+    own = fields.pop("arithmetic")
+    ready = pb.Ready(**fields, arithmetic_sha256=own.fingerprint, build=own.build)
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
         raise ConfigError(
             f"the standardization statistics take {ready.ByteSize():,} bytes, but the limit is "
@@ -202,3 +192,51 @@ def encode_finished(rounds: int) -> bytes:
 def encode_rejection(round: int, slot: int | None, status: Status, reason: str) -> bytes:
     rejection = pb.Rejection(round=round, slot=slot, status=status, reason=reason)
     return pb.TrainResponse(rejection=rejection).SerializeToString()
+
+
+def check_metrics(metrics: Mapping[str, float]) -> None:
+    """Raise ValueError unless the number and the names of these metrics fit in a Report."""
+    if len(metrics) > _MAX_METRICS:
+        raise ValueError(f"a device may report {_MAX_METRICS} metrics, but has {len(metrics)}")
+    for name in metrics:
+        is_text = isinstance(name, str) and name.isprintable()
+        if not (is_text and 1 <= len(name.encode()) <= _MAX_NAME_BYTES):
+            rule = f"must be printable text of 1 to {_MAX_NAME_BYTES} bytes"
+            raise ValueError(f"the name of a metric {rule}, but one is {name!r:.80}")
+
+
+def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
+    """The Report with the finite metrics of x_t for each slot; may raise as `check_metrics`."""
+    report = pb.Report(round=round)
+    for slot, of_device in enumerate(metrics):
+        check_metrics(of_device)
+        kept = {name: float(x) for name, x in of_device.items() if math.isfinite(x)}
+        if kept:
+            report.parts.add(slot=slot, names=kept.keys(), values=kept.values())
+    return pb.TrainRequest(report=report).SerializeToString()
+
+
+def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:
+    """Return a Report's round and the report of each device by id, or raise MessageError."""
+    report = parse_event(data, "report", _DEVICE_BYTES * len(stream) + 16).report
+    round, parts = report.round, report.parts
+    if len({part.slot for part in parts if part.slot < len(stream)}) < len(parts):
+        message = f"the parts of a Report must have distinct slots below {len(stream)}"
+        raise MessageError(message, key="parts")
+    return round, {stream[part.slot]: SiteReport(round, _parse_metrics(part)) for part in parts}
+
+
+def _parse_metrics(part: pb.DeviceReport) -> dict[str, float]:
+    metrics = dict(zip(part.names, part.values, strict=False))
+    if not 0 < len(metrics) == len(part.names) == len(part.values):
+        message = "a DeviceReport must have one or more distinct names, and one value for each"
+        raise MessageError(message, key="names")
+    try:
+        check_metrics(metrics)
+    except ValueError as error:
+        raise MessageError(str(error), key="names") from error
+    for name, value in metrics.items():
+        if not math.isfinite(value):
+            message = f"the reported metric {name!r} is {value}; omit it"
+            raise MessageError(message, key="values", code="not-finite")
+    return metrics

@@ -141,9 +141,9 @@ def parse(kind: type[M], data: Buffer) -> M:
         raise MessageError(f"the message is not a valid {kind.__name__}") from error
 
 
-def starts_with_field(message: Buffer, number: int) -> bool:
-    """Return True if a serialized message starts with this length-delimited field."""
-    return message[:1] == field_head(number, 0)[:1]
+def starts_with_event(request: Buffer, event: str) -> bool:
+    """Return True if a serialized TrainRequest starts with this event, such as "report"."""
+    return request[:1] == field_head(pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number, 0)[:1]
 
 
 def require_size(field: str, found: int, *allowed: int, unit: str = "bytes") -> None:

@@ -1,22 +1,31 @@
-"""Validate and decode the messages that a device process receives after Welcome."""
+"""Validate and decode the messages after Welcome, and keep a device's copy of the model."""
 
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.compression import decode_indices, mask_scope
+from comlad.compression import Payload, decode_indices, mask_for, mask_scope
 from comlad.engine import Assignment, LastAccepted, read_buffers
 from comlad.errors import MessageError
-from comlad.method import MASK_KEY_BYTES, split_keys
-from comlad.problems import NO_BUFFERS
+from comlad.method import (
+    MASK_KEY_BYTES,
+    MAX_UPDATES,
+    Downlink,
+    SentModel,
+    add_change,
+    model_checksum,
+    split_keys,
+)
+from comlad.problems import NO_BUFFERS, Objective
 from comlad.process.memory import patched
+from comlad.rng import keyed_generator
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Assembly, Chunk, view_chunk
-from comlad.wire._control import Resume, parse_response
-from comlad.wire._model_copy import ModelCopy
+from comlad.wire._control import parse_response
 from comlad.wire._pieces import field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
@@ -45,7 +54,7 @@ class RoundDecoder:
         self,
         welcome: Welcome,
         dtype: DTypeLike = np.float64,
-        copy: ModelCopy | None = None,
+        copy: "ModelCopy | None" = None,
         buffers: _Model = NO_BUFFERS,
     ) -> None:
         self._copy, self._buffers = copy, buffers
@@ -55,9 +64,7 @@ class RoundDecoder:
         self._identity.flags.writeable = False  # all rounds share it
         self._load = welcome.coding.subsets(np.zeros(1, np.intp), self._identity).shape[1]
         self._index_type = index_type(welcome.device_count)
-        scope = mask_scope(welcome.compressor)
-        self._common_key_bytes = MASK_KEY_BYTES if scope == "round" else 0
-        self._key_bytes = MASK_KEY_BYTES if scope == "device" else 0  # per device
+        self._mask_scope = mask_scope(welcome.compressor)
         self._has_state = welcome.device_state.on_devices
         # The tag and length of a model in each type.
         self._model_heads = [
@@ -76,10 +83,10 @@ class RoundDecoder:
         return model + 4 * self._device_count + self._devices * own + 256
 
     @property
-    def incomplete(self) -> Resume | None:
+    def incomplete(self) -> pb.Resume | None:
         """The plan and the bytes so far of a Round whose last chunk has not arrived."""
         assembly = self._assembly
-        return None if assembly is None else Resume(assembly.plan_id, assembly.size)
+        return pb.Resume(plan_id=assembly.plan_id, offset=assembly.size) if assembly else None
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -88,12 +95,7 @@ class RoundDecoder:
         return (0, 0) if assembly is None else (assembly.size, assembly.claimed_size)
 
     def decode(self, data: bytes) -> Event | None:
-        """Validate and decode a message; returns None for every chunk except the last.
-
-        Raises:
-            MessageError: The message is malformed, does not fit the experiment, or is a change to
-                a model other than the previous one.
-        """
+        """Decode a message, or raise MessageError; returns None for every chunk except the last."""
         chunk = view_chunk(data, _CHUNK_FIELD)
         message, model = self._parse(data) if chunk is None else (chunk, None)
         if isinstance(message, Chunk):
@@ -169,9 +171,9 @@ class RoundDecoder:
             subsets = self._decode_subsets(own, devices)
         else:
             permutation = self._decode_permutation(order) if order else self._identity
-        common, keys = message.common_mask_key, message.mask_keys
-        require_size("Round.common_mask_key", len(common), self._common_key_bytes)
-        require_size("Round.mask_keys", len(keys), devices * self._key_bytes)
+        common, keys, scope = message.common_mask_key, message.mask_keys, self._mask_scope
+        require_size("Round.common_mask_key", len(common), MASK_KEY_BYTES * (scope == "round"))
+        require_size("Round.mask_keys", len(keys), MASK_KEY_BYTES * devices * (scope == "device"))
         if model is None:
             model = self._decode_model(message)
         elif message.WhichOneof("model") is not None:
@@ -239,6 +241,69 @@ class RoundDecoder:
         if max(rounds) > message.round:
             raise _invalid("last_accepted", f"must not exceed the current round ({message.round})")
         return tuple(map(LastAccepted, rounds, checksums))
+
+
+class ModelMismatchError(MessageError):
+    """The copy differs from the server's model. The device rejoins to get the whole model."""
+
+
+class ModelCopy:
+    """The model w of a device process in a run with [downlink] bits. It survives reconnects.
+
+    If Welcome has the seed of x_0, the device computes x_0 itself from `objective`. Otherwise it
+    begins with `own`, the weights of its training script, which save a download if they equal x_0.
+    """
+
+    def __init__(self, welcome: Welcome, objective: Objective, own: _Model | None = None) -> None:
+        self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
+        self._compressor, self._dimension = welcome.compressor, welcome.dimension
+        self._model = own
+        if welcome.initial_key:
+            # A custom `initial` may need the server's data. In that case the server sends x_0.
+            with suppress(Exception):
+                initial = objective.initial(keyed_generator(welcome.initial_key))
+                self._model = initial.astype(objective.dtype, copy=False)
+        self.id = 0 if self._model is None else SentModel.first(self._model).id  # for Ready
+
+    def keep(self, model: _Model, message: pb.Round) -> None:
+        """Replace the copy with the model of a valid Round."""
+        self._model, self.id = model, message.model_id
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def updated(self, message: pb.ModelUpdates) -> _Model:
+        """Apply updates to a new array; raises MessageError, such as `ModelMismatchError`."""
+        model, base = self._model, message.base_id
+        if model is None or base != self.id:
+            reason = f"the updates apply to model {base:x}, but the device has {self.id:x}"
+            raise MessageError(reason, key="base_id", code="mismatch")
+        if len(message.updates) > MAX_UPDATES:
+            reason = f"expected at most {MAX_UPDATES} model updates, but got {len(message.updates)}"
+            raise MessageError(reason, key="updates", code="wrong-size")
+        for update in message.updates:
+            model = add_change(model, self._read(update))
+        if message.HasField("crc32") and (own := model_checksum(model)) != message.crc32:
+            self._model, self.id = None, 0
+            reason = f"the model's checksum is {own:08x}, but the server's is {message.crc32:08x}"
+            raise ModelMismatchError(reason, key="crc32", code="mismatch")
+        return model
+
+    def _read(self, update: pb.ModelUpdate) -> Payload:
+        code, key, dimension, kept = update.indices, update.mask_key, self._dimension, None
+        if not 1 <= update.count <= dimension:
+            reason = f"a model update must have 1 to {dimension} values, but has {update.count}"
+            raise MessageError(reason, key="count")
+        if key:
+            has_mask = mask_scope(self._compressor) == "round" and not code
+            require_size("ModelUpdate.mask_key", len(key), MASK_KEY_BYTES * has_mask)
+            kept = mask_for(self._compressor, dimension, key)
+        elif code:
+            kept = decode_indices(code, update.count, dimension)
+        change = self._quantizer.read(update.values, b"", update.count, None)
+        change.indices = kept
+        change.check(dimension)
+        if not np.isfinite(change.values).all():
+            raise MessageError("a model update is not finite", key="values", code="not-finite")
+        return change
 
 
 def _invalid(field: str, problem: str) -> MessageError:

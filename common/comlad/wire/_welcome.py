@@ -10,15 +10,7 @@ from typing import Any, TypeVar
 
 from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
-from comlad.compression import (
-    COMPRESSORS,
-    Compressor,
-    RandomSparsification,
-    RoundRobin,
-    TopK,
-    chain_compressors,
-    chain_stages,
-)
+from comlad.compression import COMPRESSORS, Compressor, chain_compressors, exact_stages
 from comlad.config import Registry, load_announced_references, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, Encoding, described_encoding, is_on_devices, open_columns
 from comlad.engine import (
@@ -35,20 +27,11 @@ from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment import Prepared, Setup, check_compatibility
 from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
-from comlad.problems import (
-    PROBLEMS,
-    Arrays,
-    Data,
-    FiniteSumObjective,
-    Objective,
-    Pretrained,
-    Problem,
-    Trigger,
-)
+from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Pretrained, Problem, Trigger
 from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
-from comlad.wire._control import PROTOCOL, Resume, check_protocol, parse_response
+from comlad.wire._control import PROTOCOL, check_protocol, parse_response
 from comlad.wire._pieces import require_size
 
 T = TypeVar("T")
@@ -158,7 +141,7 @@ class Welcome:
             raise ConfigError(f"{message}; {fix}", key="--experiment", code="missing")
         return getattr(secrets.load_objective(), "encoding", None)
 
-    def _has_samples(self, objective: Objective) -> bool:
+    def _has_samples(self, objective: object) -> bool:
         """Return True if every subset that may be assigned to these devices has samples."""
         if not isinstance(objective, FiniteSumObjective):
             return False
@@ -172,7 +155,7 @@ def encode_welcome(
     devices: Sequence[int],
     dataset: DatasetDigest,
     token: bytes = b"",
-    resume: Resume | None = None,
+    resume: pb.Resume | None = None,
     *,
     shared: pb.Welcome | None = None,
 ) -> bytes:
@@ -186,7 +169,7 @@ def encode_welcome(
         device_ids=devices,
         device_keys=[device_key(prepared.experiment.seed, device) for device in devices],
         token=token,
-        resume=None if resume is None else resume.to_message(),
+        resume=resume,
     )
     welcome.MergeFrom(shared_welcome(prepared) if shared is None else shared)
     return pb.TrainResponse(welcome=welcome).SerializeToString()
@@ -195,6 +178,7 @@ def encode_welcome(
 def shared_welcome(prepared: Prepared) -> pb.Welcome:
     """The fields of Welcome that are the same for all processes."""
     experiment = prepared.experiment
+    stages = exact_stages(experiment.compressor, prepared.method.width)
     welcome = pb.Welcome(
         device_count=experiment.devices.count,
         dimension=prepared.objective.dimension,
@@ -202,10 +186,7 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
         problem=_encode_component(PROBLEMS, experiment.problem),
         coding=_encode_component(CODINGS, experiment.coding),
         estimator=_encode_component(ESTIMATORS, experiment.estimator),
-        compressors=[
-            _encode_component(COMPRESSORS, _with_kept_count(stage, prepared.method.width))
-            for stage in chain_stages(experiment.compressor)
-        ],
+        compressors=[_encode_component(COMPRESSORS, stage) for stage in stages],
         batch=prepared.method.local.minibatches.size or 0,
         local_steps=_local_steps(experiment.local),
         evaluation_every=experiment.evaluation.every or 1,
@@ -298,14 +279,11 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
 
 
 def _local_steps(local: Local) -> pb.LocalSteps | None:
-    budget = local.budget_s or 0.0
-    if local.optimizer is not None:
-        optimizer = json.dumps(local.optimizer.to_table())
-        return pb.LocalSteps(count=local.steps, optimizer=optimizer, budget_s=budget)
-    if local.steps == 1:
+    if local.steps == 1 and local.optimizer is None:
         return None
-    assert local.learning_rate is not None  # `prepare` has set it
-    return pb.LocalSteps(count=local.steps, learning_rate=local.learning_rate, budget_s=budget)
+    count, rate, budget = local.steps, local.learning_rate or 0.0, local.budget_s or 0.0
+    optimizer = "" if local.optimizer is None else json.dumps(local.optimizer.to_table())
+    return pb.LocalSteps(count=count, learning_rate=rate, optimizer=optimizer, budget_s=budget)
 
 
 def _local(message: pb.Welcome) -> Local:
@@ -326,16 +304,6 @@ def _privacy(message: pb.Welcome) -> Privacy:
     with _from_server("privacy"):
         table = Privacy(sent.epsilon, sent.delta, sent.clip)
     return table.resolved("simulated" if sent.simulated else "protected")
-
-
-def _with_kept_count(stage: Compressor, width: int) -> Compressor:
-    """The compressor with `keep` as a number of coordinates.
-
-    Devices in other languages may round a fraction differently, or confuse 1.0 (all) with 1.
-    """
-    if isinstance(stage, RandomSparsification | TopK | RoundRobin):
-        return replace(stage, keep=stage.kept_count(width))
-    return stage
 
 
 def _encode_component(family: Registry[T], part: T) -> pb.Component:

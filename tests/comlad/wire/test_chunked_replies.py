@@ -118,7 +118,7 @@ class TestAReplyInChunks:
         messages = chunks(plan)
         feed(inbox, (2,), messages[:2])
 
-        inbox.leave((2,))
+        inbox.uploads.forget((2,))
 
         assert feed(inbox, (2,), messages) == []
         assert list(inbox.replies.cohort.accepted) == [2]

@@ -11,7 +11,6 @@ from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
-    MAX_MESSAGE_BYTES,
     ReadyClaims,
     encode_finished,
     encode_join,
@@ -24,6 +23,7 @@ from comlad.wire import (
     transport_bound,
 )
 from comlad.wire._control import encode_rejection
+from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad.wire._uplink import plan_bound
 
 

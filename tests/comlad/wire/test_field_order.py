@@ -11,7 +11,8 @@ from wire_trees import Nodes, parse
 
 from comlad.method import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import MAX_MESSAGE_BYTES, Broadcast
+from comlad.wire import Broadcast
+from comlad.wire._pieces import MAX_MESSAGE_BYTES
 
 LARGE = MAX_MESSAGE_BYTES // 8 + 1
 

@@ -14,8 +14,9 @@ from comlad.errors import MessageError
 from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import MAX_MESSAGE_BYTES, Broadcast, RoundDecoder, parse_response
+from comlad.wire import Broadcast, RoundDecoder, parse_response
 from comlad.wire._chunks import Assembly
+from comlad.wire._pieces import MAX_MESSAGE_BYTES
 
 DOWN = Direction.DOWN
 N, Q = 300, MAX_MESSAGE_BYTES // 8 + 1

@@ -7,7 +7,7 @@ from expected_errors import raises
 from comlad.errors import ErrorCode, MessageError
 from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join, encode_report, is_report, parse_report
+from comlad.wire import encode_join, encode_report, parse_report, starts_with_event
 
 
 def message(round: int = 20, *parts: dict[str, Any]) -> bytes:
@@ -20,7 +20,7 @@ def test_arrives_without_its_non_finite_numbers() -> None:
 
     data = encode_report(20, metrics)
 
-    assert is_report(data)
+    assert starts_with_event(data, "report")
     expected = {4: SiteReport(20, metrics[0]), 7: SiteReport(20, {"a": 3.0})}
     assert parse_report(data, (4, 0, 7)) == (20, expected)
 
@@ -49,7 +49,7 @@ MANY = {"names": [str(i) for i in range(33)], "values": [0.0] * 33}
     ],
 )
 def test_rejects_an_invalid_report(data: bytes, code: ErrorCode, key: str) -> None:
-    assert is_report(data)
+    assert starts_with_event(data, "report")
 
     with raises(code, key, MessageError):
         parse_report(data, (4, 0))

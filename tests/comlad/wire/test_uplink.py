@@ -39,7 +39,7 @@ def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
             values, indices = map(rng.bytes, rng.choice([0, 1, 127, 128, 2**14], 2))
             payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices)
             part = expected.parts.add(slot=slot, values=values, indices=indices)
-            assert part_size(slot, len(values), len(indices)).bytes == part.ByteSize()
+            assert part_size(slot, len(values), len(indices), 0, 0).bytes == part.ByteSize()
 
         data = reply_to(replace(first, round=round, plan_id=plan_id), payloads)
 
