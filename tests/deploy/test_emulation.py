@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from comlad.network import Channel, Link, Outage, Rate
+from comlad.network import Channel, Link, Outage
+from comlad.network._link import Rate
 from comlad_deploy.emulation import Counters, Measurements, summarize
 from comlad_deploy.emulation._measurements import ExchangeTimer
 from comlad_deploy.emulation._relay import _Queue

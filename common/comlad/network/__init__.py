@@ -1,19 +1,7 @@
 """The `[network]` table of an experiment, and a model of its links that needs no clock."""
 
-from comlad.network._link import Channel, Link, Outage, Rate, Trace, packet_bytes
+from comlad.network._link import Channel, Link, Outage
 from comlad.network._table import PROFILES, Network
 from comlad.network._timeline import Exchange, Fleet, Timeline
 
-__all__ = [
-    "PROFILES",
-    "Channel",
-    "Exchange",
-    "Fleet",
-    "Link",
-    "Network",
-    "Outage",
-    "Rate",
-    "Timeline",
-    "Trace",
-    "packet_bytes",
-]
+__all__ = ["PROFILES", "Channel", "Exchange", "Fleet", "Link", "Network", "Outage", "Timeline"]

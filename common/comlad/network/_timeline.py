@@ -12,8 +12,6 @@ from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from comlad.network._link import Channel, Link, packet_bytes
 from comlad.network._table import Computer, Network
 from comlad.rng import Stream, run_generator
@@ -40,7 +38,7 @@ class Fleet:
         draws = [0.0] * len(self.computers)
         if round is not None:
             rng = run_generator(self.seed, Stream.JITTER, round)
-            draws = np.asarray(rng.uniform(-1, 1, len(draws))).tolist()
+            draws = rng.uniform(-1, 1, len(draws)).tolist()
         pairs = zip(self.computers, draws, strict=True)
         return [self.gradients * each.seconds * (1 + each.jitter * draw) for each, draw in pairs]
 
@@ -130,9 +128,8 @@ class Timeline:
     def _carried(self, process: Process, way: int, now: float) -> None:
         now += self._channel(process, way).delay_s
         if way == _DOWN:
-            heappush(self._events, (now + self.exchanges[process].compute_s, process, _UP))
-        else:
-            heappush(self._events, (now, process, _ARRIVED))
+            now += self.exchanges[process].compute_s
+        heappush(self._events, (now, process, _UP if way == _DOWN else _ARRIVED))
 
 
 class _SharedChannel:

@@ -11,7 +11,7 @@ import pytest
 from comlad.config import with_assignments
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.network import packet_bytes
+from comlad.network._link import packet_bytes
 from comlad.runs import RoundRecord, model_sha256
 from comlad.session import Simulation
 
