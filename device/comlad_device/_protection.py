@@ -6,7 +6,6 @@ join and stay. No refusal may therefore depend on a record's values. The record 
 
 import logging
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -21,6 +20,7 @@ from comlad.config import error_context
 from comlad.datasets import is_on_devices
 from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
+from comlad.method import TaskBatch
 from comlad.privacy import NO_REPORTS, SIMULATED, check_delta, noisy_gradients, with_noise
 from comlad.problems import Arrays, Objective
 from comlad.wire import Welcome
@@ -123,14 +123,8 @@ class _ProtectedMechanism:
     _request: object = None  # the last request; repeating its answer costs no privacy
     _vectors: NDArray[Any] = field(init=False)
 
-    def __call__(
-        self,
-        objective: Objective,
-        model: NDArray[Any],
-        subsets: NDArray[np.intp],
-        keys: Sequence[bytes],
-        round: int,
-    ) -> NDArray[Any]:
+    def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
+        round, model, subsets = batch.round, batch.model, batch.subsets[:, 0]
         asked = subsets.tolist()
         # One entry covers all devices of the process only if no record is in two vectors.
         if len({*asked}.intersection(self._group.devices)) < len(asked):

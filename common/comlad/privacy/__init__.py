@@ -1,7 +1,7 @@
 """Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant."""
 
-from comlad.privacy._accounting import MAX_EPSILON, MIN_DELTA, epsilon_of, mu_of
-from comlad.privacy._mechanism import Mechanism, NoisyGradients, noisy_gradients, with_noise
+from comlad.privacy._accounting import epsilon_of, mu_of
+from comlad.privacy._mechanism import NoisyGradients, noisy_gradients, with_noise
 from comlad.privacy._settings import (
     NO_REPORTS,
     PRIVATE_ESTIMATORS,
@@ -14,13 +14,10 @@ from comlad.privacy._settings import (
 )
 
 __all__ = [
-    "MAX_EPSILON",
-    "MIN_DELTA",
     "NO_REPORTS",
     "PRIVATE_ESTIMATORS",
     "PRIVATE_PROBLEMS",
     "SIMULATED",
-    "Mechanism",
     "NoisyGradients",
     "Privacy",
     "check_delta",

@@ -19,9 +19,8 @@ from comlad.problems import ClippingObjective, Objective
 from comlad.rng import Purpose, device_generator, restart
 
 M = TypeVar("M", bound=DeviceMethod)
-# Maps the objective, the model, the subsets and the random keys of M devices, and the round to
-# their vectors v: a new array of shape (M, Q).
-Mechanism = Callable[[Objective, Vector, NDArray[np.intp], Sequence[bytes], int], NDArray[Any]]
+# Computes the vectors v of the M devices of a batch: a new array of shape (M, Q).
+Mechanism = Callable[[Objective, TaskBatch], NDArray[Any]]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -31,8 +30,7 @@ class NoisyGradients(LocalUpdate):
     mechanism: Mechanism
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        subsets = batch.subsets[:, 0]
-        vectors = self.mechanism(self.objective, batch.model, subsets, batch.keys, batch.round)
+        vectors = self.mechanism(self.objective, batch)
         return [LocalGradient(batch.model, vector) for vector in vectors], [{}] * len(vectors)
 
 
@@ -50,20 +48,13 @@ class SimulatedMechanism:
         self._clip, self._sigma = clip, sigma
         self._generator = device_generator(bytes(16), Purpose.PRIVACY, 0)
 
-    def __call__(
-        self,
-        objective: Objective,
-        model: Vector,
-        subsets: NDArray[np.intp],
-        keys: Sequence[bytes],
-        round: int,
-    ) -> NDArray[Any]:
-        noise = np.empty((len(keys), len(model)))
-        for row, key in zip(noise, keys, strict=True):
-            restart(self._generator, key, Purpose.PRIVACY, round).standard_normal(out=row)
+    def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
+        noise = np.empty((len(batch.keys), len(batch.model)))
+        for row, key in zip(noise, batch.keys, strict=True):
+            restart(self._generator, key, Purpose.PRIVACY, batch.round).standard_normal(out=row)
         noise *= self._clip * self._sigma
         clips = np.full(cast("ClippingObjective", objective).sizes.sum(), self._clip)
-        return noisy_gradients(objective, model, subsets, clips, noise)
+        return noisy_gradients(objective, batch.model, batch.subsets[:, 0], clips, noise)
 
 
 @np.errstate(all="ignore")  # a non-finite gradient counts as 0

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from scipy.special import log_ndtr
 
-from comlad.privacy import MAX_EPSILON, MIN_DELTA, Privacy, epsilon_of, mu_of
+from comlad.privacy import Privacy, epsilon_of, mu_of
+from comlad.privacy._accounting import MAX_EPSILON, MIN_DELTA
 
 _PLD = """
 import json, sys
