@@ -16,7 +16,6 @@ from comlad.engine._arithmetic import Arithmetic, ArithmeticProbe, array_digest,
 from comlad.engine._attacker import (
     AttackOptions,
     AttackTarget,
-    Secrets,
     default_target,
     device_group,
     is_omniscient,
@@ -24,18 +23,18 @@ from comlad.engine._attacker import (
     with_cache_view,
 )
 from comlad.engine._cohort import Cohort
-from comlad.engine._device import DeviceGroup, DeviceRound, device_messages, run_devices
+from comlad.engine._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
 from comlad.engine._devices import (
     COMPUTATION_FACTOR,
     SHORTEST_DEADLINE_S,
     SILENCE_S,
     Devices,
+    Secrets,
     byzantine_devices,
     describe_participants,
-    draw_participants,
     process_groups,
 )
-from comlad.engine._hooks import DeviceHook, HookState, RoundHook
+from comlad.engine._hooks import HookState, RoundHook
 from comlad.engine._plan import (
     Assignment,
     CachedUpdate,
@@ -46,14 +45,13 @@ from comlad.engine._plan import (
     plan_round,
 )
 from comlad.engine._replies import Replies, read_buffers
-from comlad.engine._roster import Roster, Tally, TooFew
+from comlad.engine._roster import Roster
 from comlad.engine._server import Outcome, close_round
 from comlad.engine._states import (
     NO_STATE,
     DeviceState,
     DeviceStates,
     StateHistory,
-    recover_states,
     states_after_round,
 )
 
@@ -70,7 +68,6 @@ __all__ = [
     "CachedUpdate",
     "Cohort",
     "DeviceGroup",
-    "DeviceHook",
     "DeviceRound",
     "DeviceState",
     "DeviceStates",
@@ -78,6 +75,7 @@ __all__ = [
     "HookState",
     "LastAccepted",
     "Outcome",
+    "Payloads",
     "Replies",
     "Roster",
     "RoundHook",
@@ -85,8 +83,6 @@ __all__ = [
     "Secrets",
     "ServerState",
     "StateHistory",
-    "Tally",
-    "TooFew",
     "UpdateCache",
     "array_digest",
     "byzantine_devices",
@@ -96,13 +92,11 @@ __all__ = [
     "describe_participants",
     "device_group",
     "device_messages",
-    "draw_participants",
     "is_omniscient",
     "overheard",
     "plan_round",
     "process_groups",
     "read_buffers",
-    "recover_states",
     "run_devices",
     "states_after_round",
     "with_cache_view",

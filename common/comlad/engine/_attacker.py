@@ -2,31 +2,27 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import count
 from typing import Any, Literal, cast
 
 import numpy as np
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, chain_stages, matches_its_bytes
-from comlad.config import has_shortcut, require
-from comlad.engine._device import DeviceGroup, Interceptor, Message, run_devices
-from comlad.engine._devices import Devices, byzantine_devices, draw_participants
+from comlad.config import has_shortcut
+from comlad.engine._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
+from comlad.engine._devices import Secrets, draw_participants
 from comlad.engine._plan import Assignment, draw_tasks
 from comlad.engine._states import NO_STATE, DeviceStates
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import Objective
-from comlad.rng import Purpose, device_generator, device_key
+from comlad.rng import Purpose, device_generator
 
-# The values of [attack] replaces.
-# "update": the attack replaces the estimator's vector, and the device's error feedback follows the
-# attack. Omniscient attacks see uncompressed vectors.
-# "message": the device behaves honestly, and the attack replaces only what is sent. Omniscient
-# attacks see the compressed messages, as the server does.
+# [attack] replaces. An omniscient attack sees uncompressed vectors with "update", and the
+# compressed messages with "message".
 AttackTarget = Literal["update", "message"]
 
 _NEEDS_EXPERIMENT = "pass the server's experiment file to comlad-byzantine with --experiment FILE"
@@ -49,46 +45,6 @@ class AttackOptions:
     schedule: Schedule | None = None
 
 
-@dataclass(frozen=True, eq=False)
-class Secrets:
-    """The knowledge of an omniscient attacker, which suffices to compute every honest update.
-
-    `load_objective` reads the data of all devices from its source.
-    """
-
-    seed: int
-    devices: Devices
-    load_objective: Callable[[], Objective]
-
-    @cached_property
-    def keys(self) -> tuple[bytes, ...]:
-        """The random key of each of the N devices."""
-        return tuple(device_key(self.seed, device) for device in range(self.devices.count))
-
-    @cached_property
-    def always_byzantine(self) -> frozenset[int]:
-        """The devices that are Byzantine in every round; empty if they are redrawn."""
-        return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
-
-    def byzantine(self, round: int) -> frozenset[int]:
-        """The devices that are Byzantine in a round."""
-        if self.devices.redraw:
-            return byzantine_devices(self.devices, self.seed, round)
-        return self.always_byzantine
-
-    def check(self, device_count: int, keys: Mapping[int, bytes]) -> None:
-        """Raise ConfigError unless the server's N and keys match this experiment's attackers."""
-        count, hint = self.devices.count, "use the same experiment file as the server"
-        requirement = f"must be {device_count}"
-        require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
-        has_keys = all(self.keys[device] == key for device, key in keys.items())
-        require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
-        if not self.devices.redraw and (honest := keys.keys() - self.always_byzantine):
-            message = f"device {min(honest)} is honest in this experiment"
-            fix = "run it with comlad-device"
-            raise ConfigError(f"{message}; {fix}", key="devices.byzantine", code="mismatch")
-
-
 def device_group(
     method: DeviceMethod,
     keys: Mapping[int, bytes],
@@ -105,9 +61,7 @@ def device_group(
     """
     group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
     if attack is not None:
-        options = options or AttackOptions()
-        target = options.replaces or default_target(method.estimator)
-        attacker = _Attacker(method, attack, target, options.schedule or Schedule(), secrets)
+        attacker = _Attacker(method, attack, options or AttackOptions(), secrets)
         # Load the data now, so that the first round does not wait for it.
         method = attacker.full_method if attacker.is_omniscient and secrets else method
         group = replace(group, method=method, attacker=attacker)
@@ -151,16 +105,23 @@ def default_target(estimator: Estimator) -> AttackTarget:
     return "message" if keeps_own_model(estimator) else "update"
 
 
-@dataclass(frozen=True, eq=False)
 class _Attacker:
     """An attack together with the knowledge that stays fixed during a run."""
 
-    method: DeviceMethod
-    attack: Attack
-    target: AttackTarget
-    schedule: Schedule
-    secrets: Secrets | None
-    _poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = field(default_factory=dict)
+    def __init__(
+        self, method: DeviceMethod, attack: Attack, options: AttackOptions, secrets: Secrets | None
+    ) -> None:
+        self.method, self.attack, self.secrets = method, attack, secrets
+        self.target = options.replaces or default_target(method.estimator)
+        self.schedule = options.schedule or Schedule()
+        self.is_omniscient = bool(getattr(attack, "uses_honest_vectors", False))
+        self.has_state = isinstance(attack, StatefulAttack)
+        self.poisons_data = isinstance(attack, PoisonsData)
+        self.factor: float | None = None  # set if the attack only scales a device's own vector
+        scales = has_shortcut(type(attack), "__call__", "own_factor")
+        if scales and not (self.has_state or self.poisons_data):
+            self.factor = getattr(attack, "own_factor", None)
+        self._poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = {}
 
     def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
         return _AttackedRound(self, group, plan, states)
@@ -171,26 +132,6 @@ class _Attacker:
         if part not in self._poisoned or self._poisoned[part][0] is not clean:
             self._poisoned[part] = clean, cast("PoisonsData", self.attack).poisoned(clean, *part)
         return self._poisoned[part][1]
-
-    @cached_property
-    def is_omniscient(self) -> bool:
-        return bool(getattr(self.attack, "uses_honest_vectors", False))
-
-    @cached_property
-    def has_state(self) -> bool:
-        return isinstance(self.attack, StatefulAttack)
-
-    @cached_property
-    def poisons_data(self) -> bool:
-        return isinstance(self.attack, PoisonsData)
-
-    @cached_property
-    def factor(self) -> float | None:
-        """The factor by which the attack multiplies a device's own vector, if it does no more."""
-        scales = has_shortcut(type(self.attack), "__call__", "own_factor")
-        if not scales or self.has_state or self.poisons_data:
-            return None
-        return getattr(self.attack, "own_factor", None)
 
     @cached_property
     def full_method(self) -> DeviceMethod:
@@ -205,12 +146,9 @@ class _Attacker:
         objective, own = self.secrets.load_objective(), sizes.nonzero()[0]
         model = np.ones(local.objective.dimension, local.objective.dtype)
         # Approximately: a different processor may round the scaled features differently.
-        if objective.dimension != len(model) or not np.allclose(
-            objective.gradients(model, own),
-            local.objective.gradients(model, own),
-            rtol=1e-3,
-            equal_nan=True,
-        ):
+        are_close = partial(np.allclose, rtol=1e-3, equal_nan=True)
+        gradients = (each.gradients(model, own) for each in (objective, local.objective))
+        if objective.dimension != len(model) or not are_close(*gradients):
             message = "[problem] has different data here than on the server; use the same data"
             raise ConfigError(message, key="problem", code="mismatch")
         return replace(self.method, local=replace(local, objective=objective))
@@ -239,15 +177,13 @@ class _AttackedRound(Interceptor):
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
         self._batch = batch
-        byzantine = sorted(self._byzantine)
-        if not self.attacker.poisons_data or self._active.isdisjoint(self.group.devices):
+        if not (self.attacker.poisons_data and self._active):
             return local(batch, states)
-        objectives = [
-            self.attacker.poisoned(local.objective, byzantine.index(device), len(byzantine))
-            if device in self._active
-            else local.objective
-            for device in self.group.devices
-        ]
+        byzantine, objectives = sorted(self._byzantine), [local.objective] * len(states)
+        for slot, device in enumerate(self.group.devices):
+            if device in self._active:
+                rank = byzantine.index(device)
+                objectives[slot] = self.attacker.poisoned(local.objective, rank, len(byzantine))
         results: dict[int, Any] = {}
         for objective in {id(each): each for each in objectives}.values():
             slots = [slot for slot, each in enumerate(objectives) if each is objective]
@@ -258,45 +194,38 @@ class _AttackedRound(Interceptor):
         return list(gradients), trained
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
-        if self.attacker.target != "update":
-            return vectors
-        attacked = self._attack(vectors, vectors)
-        return [*map(attacked.get, count(), vectors)]
+        return self._attack(vectors, vectors) if self.attacker.target == "update" else vectors
 
-    def messages(
-        self, residuals: Sequence[Message], payloads: list[Payload | None]
-    ) -> list[Payload | None]:
+    def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         if self.attacker.target != "message":
             return payloads
         attacked = self._attack(cast("Sequence[Vector]", residuals), payloads)
-        return self.group.compress(self.plan, [*map(attacked.get, count(), payloads)])
+        return self.group.compress(self.plan, attacked)
 
-    def _attack(self, honest: Sequence[Vector], visible: Sequence[Message]) -> dict[int, Message]:
-        """The messages of the Byzantine slots.
+    def _attack(self, honest: Sequence[Vector], visible: Sequence[Message]) -> list[Message]:
+        """Replace the Byzantine slots' entries of `visible`, which an omniscient attack sees.
 
-        `honest` has the vector that each slot would compress if it were honest, and `visible` the
-        form of these vectors that an omniscient attack sees.
+        `honest` has the vector that each slot would compress if it were honest.
         """
         attacker, secrets = self.attacker, self.attacker.secrets
         # A device that attacks only in other rounds still updates its attack state.
         is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
         devices = self._byzantine if attacker.has_state else self._active
-        slots = {
-            slot: device
-            for slot, device in enumerate(self.group.devices)
-            if is_redrawn or device in devices
-        }
+        slots = [slot for slot, i in enumerate(self.group.devices) if is_redrawn or i in devices]
         if attacker.factor is not None:
-            return {slot: attacker.factor * honest[slot] for slot in slots}
-        others = self._others(honest, visible)
-        try:
-            return self._apply(slots, honest, others)
-        except ConfigError:
-            if self.cached is None or secrets is None:
-                raise
-        # Some attacks require an honest majority. Repeat the cached updates until the cache fills.
-        rows = np.arange(secrets.devices.count - secrets.devices.byzantine_count) % len(others)
-        return self._apply(slots, honest, HonestVectors(lambda: others[rows]))
+            attacked: Mapping[int, Message] = {i: attacker.factor * honest[i] for i in slots}
+        else:
+            others = self._others(honest, visible)
+            try:
+                attacked = self._apply(slots, honest, others)
+            except ConfigError:
+                if self.cached is None or secrets is None:
+                    raise
+                # Some attacks require an honest majority. Repeat the updates until the cache fills.
+                count = secrets.devices.count - secrets.devices.byzantine_count
+                rows = np.arange(count) % len(others)
+                attacked = self._apply(slots, honest, HonestVectors(lambda: others[rows]))
+        return [attacked.get(slot, message) for slot, message in enumerate(visible)]
 
     def _others(self, own: Sequence[Vector], visible: Sequence[Message]) -> HonestVectors:
         """The honest vectors that the attack sees; its own stand in for an empty cache."""
@@ -309,9 +238,9 @@ class _AttackedRound(Interceptor):
         return HonestVectors(simulate)
 
     def _apply(
-        self, slots: Mapping[int, int], honest: Sequence[Vector], others: HonestVectors
+        self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
     ) -> dict[int, Message]:
-        """Show each slot's view to the attack; `slots` maps the slots to device ids."""
+        """Show each slot's view to the attack, and return the messages of the active slots."""
         attacker, plan, method = self.attacker, self.plan, self.group.method
         secrets, permutation, keys = attacker.secrets, plan.permutation, self.group.keys
         if permutation is None and secrets is not None:
@@ -326,7 +255,8 @@ class _AttackedRound(Interceptor):
             return compressors[slot].compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
 
         messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
-        for slot, device in slots.items():
+        for slot in slots:
+            device = self.group.devices[slot]
             view = View(
                 honest=honest[slot],
                 round=plan.round,
@@ -405,23 +335,19 @@ class _AttackedRound(Interceptor):
         plan = replace(plan, tasks=tasks[devices], permutation=permutation, steps=None, **unknown)
         group = DeviceGroup(method, tuple(devices), tuple(secrets.keys[i] for i in devices))
         before = [self.states.get(device, NO_STATE).as_simulated for device in devices]
-        listener = _Listener(stops=self.attacker.target == "update")
-        result = run_devices(group, plan, before, listener)
+        is_update, listener = self.attacker.target == "update", _Listener()
+        result = run_devices(group, plan, before, listener if is_update else Interceptor())
         states = map(result.state_after, range(len(devices)), result.payloads)
         self.simulated = dict(zip(devices, states, strict=True))
-        return listener.heard if listener.stops else result.payloads
+        return listener.heard if is_update else result.payloads
 
 
-@dataclass(eq=False)
 class _Listener(Interceptor):
-    """Records the estimators' vectors; if it `stops`, the devices do not compress them."""
-
-    stops: bool
-    heard: Sequence[Vector] = ()
+    """Records the estimators' vectors, and skips their compression."""
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
         self.heard = vectors
-        return [None] * len(vectors) if self.stops else vectors
+        return [None] * len(vectors)
 
 
 @dataclass(eq=False)
@@ -436,9 +362,7 @@ class _Overheard(Interceptor):
         self.attack_states = {device: {_OVERHEARD: vector.copy()} for device, vector in pairs}
         return vectors
 
-    def messages(
-        self, residuals: Sequence[Message], payloads: list[Payload | None]
-    ) -> list[Payload | None]:
+    def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         if self.target == "message":
             for state, payload in zip(self.attack_states.values(), payloads, strict=True):
                 cast("Payload", payload).write_to(state[_OVERHEARD])

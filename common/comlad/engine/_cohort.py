@@ -58,8 +58,6 @@ class Cohort:
     @property
     def counted(self) -> set[int]:
         """The devices whose update the aggregator receives if the round closes now."""
-        if not self.cached:
-            return self.accepted
         return self.accepted | (self.cached.keys() - self.rejected.keys() - self.excluded)
 
     @property

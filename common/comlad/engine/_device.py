@@ -24,6 +24,7 @@ from comlad.rng import Purpose, device_generator, restarter
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None
+Payloads = list[Payload | None]  # by slot; None if a device sends no reply
 _FINAL = Payload, type(None)
 
 
@@ -48,9 +49,7 @@ class Interceptor:
         """Replace the estimators' vectors before error feedback and compression."""
         return vectors
 
-    def messages(
-        self, residuals: Sequence[Message], payloads: list[Payload | None]
-    ) -> list[Payload | None]:
+    def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         """Replace the compressed messages after the devices' states have been updated."""
         return payloads
 
@@ -90,7 +89,7 @@ class DeviceGroup:
         restart = restarter(self._generator, Purpose.COMPRESSION, assignment.round)
         return [Draws(partial(restart, self.keys[i]), assignment.mask_key(i)) for i in slots]
 
-    def compress(self, assignment: Assignment, messages: Sequence[Message]) -> list[Payload | None]:
+    def compress(self, assignment: Assignment, messages: Sequence[Message]) -> Payloads:
         """Compress the vectors among the messages of all slots; pass on the others."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
@@ -117,21 +116,19 @@ class DeviceRound(NamedTuple):
         payloads: The compressed messages; None if a device sends no reply.
         pending: The estimator states before they take the message into account.
         trained: The new optimizer states.
-        commits: True if the estimator's state depends on the message that is sent.
     """
 
     method: DeviceMethod
     gradients: Sequence[LocalGradient]
     residuals: Sequence[Message]
-    payloads: list[Payload | None]
+    payloads: Payloads
     pending: Sequence[StateVectors]
     trained: Sequence[StateVectors]
-    commits: bool
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """The state of a device after it has sent a payload."""
         state = self.pending[slot]
-        if payload is not None and self.commits:
+        if payload is not None and learns_from_messages(self.method.estimator):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
             payload.write_to(decoded)
             residual = self.residuals[slot]
@@ -160,14 +157,13 @@ def run_devices(
         if not isinstance(message, _FINAL):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
     payloads = group.compress(assignment, residuals)
-    commits = learns_from_messages(estimator)
-    return DeviceRound(method, gradients, residuals, payloads, pending, trained, commits)
+    return DeviceRound(method, gradients, residuals, payloads, pending, trained)
 
 
 @np.errstate(over="ignore", invalid="ignore")
 def device_messages(
     group: DeviceGroup, assignment: Assignment, states: DeviceStates
-) -> tuple[list[Payload | None], DeviceStates]:
+) -> tuple[Payloads, DeviceStates]:
     """Compute the payload of each slot, and the states of all devices after sending.
 
     A payload is None if the device sends no reply. A device whose reply is not accepted must return

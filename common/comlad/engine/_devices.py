@@ -1,14 +1,16 @@
-"""The [devices] table, and the random draws of Byzantine devices and of participants."""
+"""The [devices] table, and the random draws of keys, Byzantine devices and participants."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from math import comb, inf
 from typing import Literal
 
 from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, tolerated_count
 from comlad.config import NonNegativeInt, PositiveFloat, PositiveInt32, Validated, require
-from comlad.rng import Stream, run_generator
+from comlad.errors import ConfigError
+from comlad.problems import Objective
+from comlad.rng import Stream, device_key, run_generator
 
 # With partial participation, f is chosen so that a round has more attackers than f with a
 # probability below one in this number.
@@ -17,6 +19,7 @@ _DEFAULT_GRACE = 1.5
 # The limits without [devices] deadline_s, for the server and the simulated clock: the shortest wait
 # of a round, the longest silence, and the longest computation as a multiple of the median reply.
 SHORTEST_DEADLINE_S, SILENCE_S, COMPUTATION_FACTOR = 10.0, 60.0, 10
+_Groups = tuple[tuple[int, ...], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +177,46 @@ class Devices(Validated):
         return sum(comb(f, i) * comb(count - f, drawn - i) for i in more) / comb(count, drawn)
 
 
+@dataclass(frozen=True, eq=False)
+class Secrets:
+    """The knowledge of an omniscient attacker, which suffices to compute every honest update.
+
+    `load_objective` reads the data of all devices from its source.
+    """
+
+    seed: int
+    devices: Devices
+    load_objective: Callable[[], Objective]
+
+    @cached_property
+    def keys(self) -> tuple[bytes, ...]:
+        """The random key of each of the N devices."""
+        return tuple(device_key(self.seed, device) for device in range(self.devices.count))
+
+    @cached_property
+    def always_byzantine(self) -> frozenset[int]:
+        """The devices that are Byzantine in every round; empty if they are redrawn."""
+        return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
+
+    def byzantine(self, round: int) -> frozenset[int]:
+        """The devices that are Byzantine in a round."""
+        if self.devices.redraw:
+            return byzantine_devices(self.devices, self.seed, round)
+        return self.always_byzantine
+
+    def check(self, device_count: int, keys: Mapping[int, bytes]) -> None:
+        """Raise ConfigError unless the server's N and keys match this experiment's attackers."""
+        count, hint = self.devices.count, "use the same experiment file as the server"
+        requirement = f"must be {device_count}"
+        require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
+        has_keys = all(self.keys[device] == key for device, key in keys.items())
+        require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
+        if not self.devices.redraw and (honest := keys.keys() - self.always_byzantine):
+            message = f"device {min(honest)} is honest in this experiment"
+            fix = "run it with comlad-device"
+            raise ConfigError(f"{message}; {fix}", key="devices.byzantine", code="mismatch")
+
+
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
     """The ids of the Byzantine devices of a round."""
     if isinstance(devices.byzantine, tuple):
@@ -222,9 +265,7 @@ def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
     return 0
 
 
-def process_groups(
-    devices: Devices, seed: int, per_process: int
-) -> tuple[tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...]]:
+def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Groups, _Groups]:
     """The device ids of each comlad-device process, and of each comlad-byzantine process.
 
     With `redraw` any device may become Byzantine. All devices then run comlad-byzantine, which
@@ -233,10 +274,9 @@ def process_groups(
     everyone = frozenset(range(devices.count))
     is_redrawn = devices.redraw and devices.byzantine_count
     byzantine = everyone if is_redrawn else byzantine_devices(devices, seed)
-    return _chunks(sorted(everyone - byzantine), per_process), _chunks(
-        sorted(byzantine), per_process
-    )
+    honest = _chunks(sorted(everyone - byzantine), per_process)
+    return honest, _chunks(sorted(byzantine), per_process)
 
 
-def _chunks(ids: Sequence[int], size: int) -> tuple[tuple[int, ...], ...]:
+def _chunks(ids: list[int], size: int) -> _Groups:
     return tuple(tuple(ids[start : start + size]) for start in range(0, len(ids), size))

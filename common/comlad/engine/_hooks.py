@@ -1,11 +1,11 @@
 """Hooks: features that observe rounds, such as audits, without being a stage of the method."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer, Payload
+from comlad.compression import Buffer
 from comlad.engine._cohort import Cohort
 from comlad.engine._plan import RoundPlan, ServerState
 from comlad.estimators import Vector
@@ -61,11 +61,3 @@ class RoundHook:
     def state(self) -> HookState:
         """The state from which the hook can resume after the last closed round."""
         return HookState({}, {})
-
-
-# The device's half of a hook. Given the ids, the payloads, and each `DeviceState` before and after
-# the round, it returns the payloads to send, to which it may append a trailer.
-DeviceHook = Callable[
-    [Sequence[int], Sequence[Payload | None], Mapping[int, Any], Mapping[int, Any]],
-    list[Payload | None],
-]

@@ -41,11 +41,9 @@ class Replies:
     ) -> None:
         self.method, self.plan, self.cohort, self._hooks = method, plan, cohort, hooks
         self.plans = {**cohort.plans, plan.round: plan}
-        self.collector: Collector = (
-            _Copies()
-            if plan.max_staleness
-            else method.aggregator.open(cohort.devices, plan.common_mask_key)
-        )
+        self.collector: Collector = _Copies()
+        if not plan.max_staleness:
+            self.collector = method.aggregator.open(cohort.devices, plan.common_mask_key)
         self.compressors = method.compressors(plan.full_round, plan.starts_fresh())
         self.checksums: dict[int, int] = {}
         self.buffers: dict[int, NDArray[Any]] = {}
@@ -127,8 +125,13 @@ class Replies:
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
         devices, values, indices = zip(*replies.values(), strict=True)
+        compressor, width = self.compressors[devices[0]], self.method.width
+        masks: list[Any] = [None] * len(devices)
         try:
-            payloads = self._read(devices, list(zip(values, indices, strict=True)))
+            if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
+                masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
+            payloads = read_all(compressor, list(zip(values, indices, strict=True)), width, masks)
+            _require_finite(all_values(payloads), self.method.dtype)
         except Exception as error:
             if len(replies) == 1:
                 return dict.fromkeys(replies, error)
@@ -139,18 +142,6 @@ class Replies:
         if self.method.state.is_identified_by_reply:
             self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
         return {}
-
-    def _read(
-        self, devices: Sequence[int], messages: list[tuple[Buffer, bytes]]
-    ) -> Sequence[Payload]:
-        compressor, width = self.compressors[devices[0]], self.method.width
-        # Indices that follow from a key in the plan are not sent. The server draws them again.
-        masks: list[Any] = [None] * len(devices)
-        if self.plan.mask_key(0):
-            masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
-        payloads = read_all(compressor, messages, width, masks)
-        _require_finite(all_values(payloads), self.method.dtype)
-        return payloads
 
 
 def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:

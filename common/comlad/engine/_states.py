@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Payload
-from comlad.engine._plan import Assignment, LastAccepted, RoundPlan, ServerState
+from comlad.engine._plan import Assignment, LastAccepted, ServerState
 from comlad.engine._replies import Replies
 from comlad.estimators import (
     Estimator,
@@ -120,32 +120,6 @@ def states_after_round(
         if device in missing:
             states[device] = states[device]._replace(attack=old.attack)
     return states
-
-
-def recover_states(
-    estimator: Estimator,
-    plan: RoundPlan,
-    server_states: Mapping[int, StateVectors],
-    states: DeviceStates,
-    lost: Collection[int] = (),
-) -> DeviceStates:
-    """Replace lost estimator states with the server's copies, and return all devices' states.
-
-    A state is lost if a device has none although one of its replies was accepted, for example when
-    an in-process run resumes a networked one. `lost` adds the devices that lost their state in a
-    run that is being replayed.
-    """
-    if plan.last_accepted is None:
-        return states
-    recovered = dict(states)
-    participants = plan.participants
-    for device in range(len(plan.last_accepted)) if participants is None else participants:
-        accepted = plan.last_accepted[device]
-        state = states.get(device, NO_STATE)
-        if accepted.next_round and (device in lost or not state.estimator):
-            from_server = estimator.recover(server_states.get(device, {}), plan.model)
-            recovered[device] = state._replace(estimator=from_server)
-    return recovered
 
 
 class _Entry(NamedTuple):

@@ -1,8 +1,9 @@
 """A whole run: the server's sequence of rounds, its simulation in one process, and snapshots."""
 
 from comlad.session._arrivals import ArrivalSource, Network, Replay
+from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best
-from comlad.session._session import ClosedRound, Job, OpenRound, Session
+from comlad.session._session import Job, Session
 from comlad.session._simulation import Simulation, simulate
 from comlad.session._snapshot import Snapshot
 

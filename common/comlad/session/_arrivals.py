@@ -9,7 +9,7 @@ from typing import Any
 from comlad.engine import Cohort, Roster
 from comlad.errors import RoundError
 from comlad.runs import Direction, Participation
-from comlad.session._session import OpenRound
+from comlad.session._rounds import OpenRound
 from comlad.session._simulated_devices import SimulatedDevices
 from comlad.wire import encode_report, parse_report, reply_bound, reply_size
 

@@ -17,11 +17,9 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from comlad.engine import (
-    Cohort,
     DeviceGroup,
     DeviceStates,
     HookState,
-    Outcome,
     Replies,
     Roster,
     RoundHook,
@@ -31,15 +29,13 @@ from comlad.engine import (
     plan_round,
 )
 from comlad.errors import RoundError
-from comlad.estimators import StateVectors, Vector
+from comlad.estimators import Vector
 from comlad.method import Method
 from comlad.network import Fleet
 from comlad.runs import (
-    ByteCount,
     Estimates,
     Evaluation,
     Metrics,
-    Participation,
     RoundRecord,
     SiteEvaluation,
     SiteReport,
@@ -48,9 +44,10 @@ from comlad.runs import (
     measure_replies,
     site_metrics,
 )
+from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best, Selection
 from comlad.session._snapshot import Snapshot
-from comlad.wire import Broadcast, Inbox
+from comlad.wire import Broadcast
 
 _Ids = Collection[int]
 
@@ -106,80 +103,6 @@ class Job(Protocol):
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
     ) -> dict[str, Any]:
         """The keys of summary.json that do not depend on the engine."""
-
-
-class OpenRound:
-    """A round that is waiting for replies.
-
-    Attributes:
-        estimator_states: The server's estimator states before the round, for devices to recover.
-        discarded: The number of rounds that earlier rollbacks have discarded.
-        is_measured: True if the record includes the distance and the duration of each reply.
-        reply_seconds: The time from the broadcast to the reply, by the devices of each stream.
-        attack_sees_cache, reports: As in `Participation`.
-    """
-
-    def __init__(
-        self, replies: Replies, broadcast: Broadcast, state: ServerState, is_measured: bool
-    ) -> None:
-        self.replies, self.broadcast, self.is_measured = replies, broadcast, is_measured
-        self.plan: RoundPlan = replies.plan
-        self.cohort: Cohort = replies.cohort
-        self.estimator_states: Mapping[int, StateVectors] = state.estimator_states
-        self.discarded = state.discarded
-        self.reply_seconds: dict[tuple[int, ...], float] = {}
-        self.attack_sees_cache = False
-        self.reports: dict[int, SiteReport] = {}
-        self.byte_count = ByteCount(replies.method.device_count)
-        self.inbox = Inbox(replies, self.byte_count)
-
-    def replay(self, recorded: Participation) -> None:
-        """Exclude the devices and reject the replies that a recorded round did."""
-        for device in recorded.excluded:
-            self.cohort.exclude(device, recorded.rejected.get(device, ""))
-        for device in recorded.rejected.keys() & self.cohort.missing:
-            self.cohort.reject(device, recorded.rejected[device])
-        self.cohort.arrived.update(recorded.arrived)
-        self.reports.update(recorded.reports)
-
-
-class ClosedRound(NamedTuple):
-    """A round that has closed but is not yet recorded.
-
-    Args:
-        state: The server's state after the round.
-        pending: The devices whose replies may count in a later round.
-        sites: The reports on the model that the round started from; None if there are none.
-    """
-
-    opened: OpenRound
-    state: ServerState
-    outcome: Outcome
-    pending: frozenset[int] = frozenset()
-    sites: SiteEvaluation | None = None
-
-    def participation(self) -> Participation:
-        """The outcome for each device, without the fields of hooks."""
-        cohort, max_staleness = self.opened.cohort, self.opened.plan.max_staleness
-        # A hostile device may reply to the open round without having been sent it.
-        arrived = cohort.arrived | cohort.accepted if max_staleness else set()
-        return Participation(
-            missing=frozenset(cohort.missing - self.pending),
-            rejected=dict(cohort.rejected),
-            recovered=frozenset(cohort.recovered),
-            participants=cohort.participants,
-            samples=cohort.samples,
-            held_out=cohort.held_out,
-            excluded=frozenset(cohort.excluded),
-            steps=cohort.steps,
-            max_staleness=max_staleness,
-            sent=frozenset(cohort.sent | (arrived - cohort.late.keys()) if max_staleness else ()),
-            arrived={device: cohort.round_of(device) for device in arrived},
-            pending=self.pending,
-            too_late=cohort.too_late,
-            attack_sees_cache=self.opened.attack_sees_cache,
-            reports=self.opened.reports,
-        )
 
 
 class _Recorded(NamedTuple):

@@ -8,14 +8,13 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from comlad.audit import Auditor, CommittedStates
+from comlad.audit import CommittedStates
 from comlad.compression import Payload
 from comlad.engine import (
     NO_STATE,
     Assignment,
     Cohort,
     DeviceGroup,
-    DeviceHook,
     DeviceState,
     DeviceStates,
     RoundPlan,
@@ -23,13 +22,11 @@ from comlad.engine import (
     device_messages,
     is_omniscient,
     overheard,
-    recover_states,
     states_after_round,
     with_cache_view,
 )
-from comlad.runs import ByteCount, Direction, Participation
-from comlad.session._session import OpenRound
-from comlad.wire import count_state_message, encode_state_request, state_chunks
+from comlad.runs import Participation
+from comlad.session._rounds import OpenRound
 
 Observer = Callable[[Assignment, Sequence[Payload | None]], object]
 
@@ -41,6 +38,7 @@ class SimulatedDevices:
     Attributes:
         attackers: The devices that are Byzantine in every round.
         states: The devices' states after their last accepted replies.
+        committed: The private states for audits; None unless audits need them.
         payloads: The replies that have been computed, by device id; None for an empty reply.
         metrics: The metrics that devices report with these replies, by device id.
         omniscient: The attackers that use the honest devices' updates.
@@ -51,7 +49,7 @@ class SimulatedDevices:
     group: DeviceGroup
     attackers: frozenset[int]
     states: DeviceStates
-    hooks: Sequence[DeviceHook]
+    committed: CommittedStates | None
     observe: Observer
     local_steps: Callable[[int], Mapping[int, int]]
 
@@ -65,14 +63,11 @@ class SimulatedDevices:
 
     def open(self, opened: OpenRound, recorded: Participation) -> None:
         """Start a round, in which the `recovered` devices fetch their state from the server."""
-        self._opened, cohort, old, lost = opened, opened.cohort, self.states, recorded.recovered
+        self._opened, cohort = opened, opened.cohort
         self.remote = self.attackers if recorded.was_networked else frozenset()
         self.deferred = self.omniscient if opened.attack_sees_cache else frozenset()
-        estimator, known = self.group.method.estimator, opened.estimator_states
-        for plan in self._plans(cohort.devices) if cohort.late else [opened.plan]:
-            self.states = recover_states(estimator, plan, known, self.states, lost)
-        if self.states is not old:
-            cohort.recovered.update(i for i in self.states if self.states[i] is not old.get(i))
+        if opened.plan.last_accepted is not None:
+            self._recover(recorded.recovered)
         if self.payloads:
             self._remember(cohort.late)
             self._keep(cohort.late.keys() - cohort.recovered)
@@ -113,6 +108,22 @@ class SimulatedDevices:
         self._keep(pending)
         del self._opened  # it holds the round's model
 
+    def _recover(self, lost: Collection[int]) -> None:
+        """Replace lost estimator states with the server's copies.
+
+        A state is also lost if a device has none although one of its replies was accepted, for
+        example when an in-process run resumes a networked one.
+        """
+        opened, estimator, states = self._opened, self.group.method.estimator, dict(self.states)
+        for device in opened.cohort.devices:
+            plan, state = opened.replies.plan_of(device), states.get(device, NO_STATE)
+            has_replied = plan.last_accepted and plan.last_accepted[device].next_round
+            if has_replied and (device in lost or not state.estimator):
+                copy = estimator.recover(opened.estimator_states.get(device, {}), plan.model)
+                states[device] = state._replace(estimator=copy)
+                opened.cohort.recovered.add(device)
+        self.states = states
+
     def _remember(self, busy: Collection[int]) -> None:
         """Advance the attack state of free attacker processes, even if their replies expired."""
         for device in self.remote.intersection(self._after).difference(busy):
@@ -144,8 +155,8 @@ class SimulatedDevices:
             received = plan.round, plan.model, plan.buffers
             self.metrics |= {i: evaluator.round_metrics(i, *received) for i in group.devices}
         self._opened.cohort.declined |= group.method.local.declined(group.devices)
-        for hook in self.hooks:
-            payloads = hook(group.devices, payloads, before, after)
+        if self.committed is not None:
+            payloads = self.committed(group.devices, payloads, before, after)
         self.payloads.update(zip(group.devices, payloads, strict=True))
         own = {i: after[i] for i in group.devices if i in after} if plan.max_staleness else after
         self._after.update(own)
@@ -165,35 +176,3 @@ class SimulatedDevices:
             before = {**self._simulated.get(devices[0], {}), **own}
             after = self._compute(self.group, replace(plan, participants=tuple(devices)), before)
             self._simulated |= dict.fromkeys(devices, after)
-
-
-class SimulatedAudits:
-    """Answers an auditor's requests for states; `recorded` is the round that is being replayed."""
-
-    def __init__(self, auditor: Auditor, processes: Sequence[tuple[int, ...]]) -> None:
-        self._auditor, self._committed = auditor, CommittedStates(auditor.method.estimator)
-        self._streams = {device: devices for devices in processes for device in devices}
-        self.device_hooks = [self._committed] if auditor.has_commitments else []
-
-    def closing(self, recorded: Participation) -> None:
-        self._auditor.forced = recorded.audit.audited if recorded.audit else None
-
-    def closed(self, byte_count: ByteCount, recorded: Participation) -> None:
-        """Complete the audits of a round before it is recorded, and count their bytes."""
-        audit = self._auditor.audit
-        while not audit.is_complete:
-            states = {}
-            for request in audit.wanted():
-                device, stream = request.device, self._streams[request.device]
-                states[device] = self._committed.find(*request)
-                asked = encode_state_request(request)
-                count_state_message(byte_count, Direction.DOWN, stream, device, asked)
-                for chunk in state_chunks(request, states[device]):
-                    count_state_message(byte_count, Direction.UP, stream, device, chunk)
-            audit.compute(states)
-        if recorded.audit is None:
-            self._auditor.conclude()
-        else:  # the findings of the recorded run replace those of this one
-            self._auditor.add(recorded.audit.findings)
-            model, replies = audit.digests()
-            audit.record = replace(recorded.audit, model_sha256=model, replies_sha256=replies)

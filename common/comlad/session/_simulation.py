@@ -4,18 +4,26 @@ The model is bit-identical to that of a networked run, and the same message byte
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 
-from comlad.audit import Auditor
+from comlad.audit import Auditor, CommittedStates
 from comlad.engine import Outcome, ServerState, process_groups
 from comlad.errors import RoundError
-from comlad.runs import Participation, RoundRecord, SiteReport
+from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, Network, Process, Replay
 from comlad.session._clock import SimulatedClock
-from comlad.session._session import ClosedRound, Job, Session
-from comlad.session._simulated_devices import Observer, SimulatedAudits, SimulatedDevices
+from comlad.session._rounds import ClosedRound
+from comlad.session._session import Job, Session
+from comlad.session._simulated_devices import Observer, SimulatedDevices
 from comlad.session._snapshot import Snapshot
-from comlad.wire import encode_report, parse_report
+from comlad.wire import (
+    count_state_message,
+    encode_report,
+    encode_state_request,
+    parse_report,
+    state_chunks,
+)
 
 
 class Simulation:
@@ -60,13 +68,13 @@ class Simulation:
         elif arrivals is None and fleet is not None:
             arrivals = SimulatedClock(fleet, processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
-        auditors = [hook for hook in session.hooks if isinstance(hook, Auditor)]
-        self._audits = [SimulatedAudits(auditor, processes) for auditor in auditors]
-        hooks = [hook for audits in self._audits for hook in audits.device_hooks]
+        self._auditor = next((hook for hook in session.hooks if isinstance(hook, Auditor)), None)
+        commits = self._auditor is not None and self._auditor.has_commitments
+        committed = CommittedStates(job.method.estimator) if commits else None
         attackers = frozenset(() if roster.devices.redraw else chain(*byzantine))
         states = {} if snapshot is None else snapshot.device_states()
         self._devices = SimulatedDevices(
-            job.device_group(), attackers, states, hooks, observe, self.arrivals.local_steps
+            job.device_group(), attackers, states, committed, observe, self.arrivals.local_steps
         )
         model = _known_model(job, session)
         self._models: dict[Process, int | None] = dict.fromkeys(processes, model)
@@ -104,11 +112,11 @@ class Simulation:
         may_close = source.is_replay or roster.may_skip(opened.cohort)
         if not may_close and (too_few := roster.shortfall(opened.cohort)):
             raise RoundError(f"round {round}: {too_few.reason}", code=too_few.code)
-        for audits in self._audits:
-            audits.closing(recorded)
+        if self._auditor is not None:
+            self._auditor.forced = recorded.audit.audited if recorded.audit else None
         closed = session.close_round(opened)
-        for audits in self._audits:
-            audits.closed(opened.byte_count, recorded)
+        if self._auditor is not None:
+            self._audit(self._auditor, opened.byte_count, recorded)
         self._devices.close(opened.cohort, closed.state, closed.pending)
         return closed
 
@@ -133,6 +141,27 @@ class Simulation:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded is not None
         return self.session.snapshot(self._recorded_states).with_transit(*self._recorded_transit)
+
+    def _audit(self, auditor: Auditor, byte_count: ByteCount, recorded: Participation) -> None:
+        """Complete the audits of a round before it is recorded, and count their bytes."""
+        audit, committed = auditor.audit, self._devices.committed
+        while not audit.is_complete:
+            states = {}
+            for request in audit.wanted():
+                assert committed is not None
+                device = request.device
+                stream = next(each for each in self._processes if device in each)
+                states[device], asked = committed.find(*request), encode_state_request(request)
+                count_state_message(byte_count, Direction.DOWN, stream, device, asked)
+                for chunk in state_chunks(request, states[device]):
+                    count_state_message(byte_count, Direction.UP, stream, device, chunk)
+            audit.compute(states)
+        if recorded.audit is None:
+            auditor.conclude()
+        else:  # the findings of the recorded run replace those of this one
+            auditor.add(recorded.audit.findings)
+            model, replies = audit.digests()
+            audit.record = replace(recorded.audit, model_sha256=model, replies_sha256=replies)
 
     def _mark_recorded(self) -> None:
         session = self.session

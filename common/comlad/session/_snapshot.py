@@ -93,12 +93,12 @@ class Snapshot:
         if len(buffers) != count:
             message = f"the saved model has {len(buffers)} buffer values instead of {count}"
             raise ConfigError(message, code="mismatch")
-        rows, estimators = self.arrays["last_accepted"].tolist(), self._groups("estimators")
+        rows, estimators = self.arrays["last_accepted"].tolist(), _group(self._under("estimators"))
         updates = {
             int(device): CachedUpdate(
                 int(each["round"][0]), each["values"], each.get("indices"), each.get("buffers")
             )
-            for device, each in self._groups("cache").items()
+            for device, each in _group(self._under("cache")).items()
         }
         return ServerState(
             round=self.round,
@@ -147,7 +147,7 @@ class Snapshot:
     def busy_plans(self, method: Method, state: ServerState) -> dict[int, RoundPlan]:
         """The plans by round, with the busy devices as participants; `state` is the server's."""
         plans = {}
-        for round, saved in self._groups("busy").items():
+        for round, saved in _group(self._under("busy")).items():
             # The rest follows from the seed, and a busy device's last accepted reply is unchanged.
             devices = tuple(sorted(saved["devices"].tolist()))
             plan = plan_round(method, replace(state, round=int(round)), devices, max_staleness=1)
@@ -178,16 +178,13 @@ class Snapshot:
         empty: dict[str, Any] = {"estimator": {}, "attack": {}}
         return {
             int(device): DeviceState(**empty | _group(arrays))
-            for device, arrays in self._groups("devices").items()
+            for device, arrays in _group(self._under("devices")).items()
         }
 
     def _under(self, folder: str) -> _Arrays:
         prefix = f"{folder}/"
         arrays = self.arrays.items()
         return {path.removeprefix(prefix): each for path, each in arrays if path.startswith(prefix)}
-
-    def _groups(self, folder: str) -> dict[str, _Arrays]:
-        return _group(self._under(folder))
 
 
 def _flatten(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, NDArray[Any]]:

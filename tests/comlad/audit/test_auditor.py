@@ -10,7 +10,8 @@ from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import Auditor, RoundAudit
-from comlad.engine import Cohort, Roster, Tally
+from comlad.engine import Cohort, Roster
+from comlad.engine._roster import Tally
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.engine import Cohort, Roster, Tally, TooFew
+from comlad.engine import Cohort, Roster
+from comlad.engine._roster import Tally, TooFew
 from comlad.errors import ErrorCode
 
 

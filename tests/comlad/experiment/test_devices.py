@@ -6,13 +6,8 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.engine import (
-    Devices,
-    byzantine_devices,
-    describe_participants,
-    draw_participants,
-    process_groups,
-)
+from comlad.engine import Devices, byzantine_devices, describe_participants, process_groups
+from comlad.engine._devices import draw_participants
 from comlad.errors import ConfigError
 from comlad.method import Sampling
 from comlad.problems import Data, Objective

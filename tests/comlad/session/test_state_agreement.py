@@ -17,9 +17,9 @@ from comlad.engine import (
     ServerState,
     StateHistory,
     device_messages,
-    draw_participants,
     plan_round,
 )
+from comlad.engine._devices import draw_participants
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared
 from comlad.runs import read_participation
