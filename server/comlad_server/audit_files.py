@@ -21,16 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.audit import (
-    Auditor,
-    Case,
-    SentReply,
-    Verdict,
-    join_case,
-    reply_arrays,
-    reply_from_arrays,
-    split_case,
-)
+from comlad.audit import Auditor, Case, SentReply, Verdict
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
@@ -62,7 +53,7 @@ def write_audit(
     if auditor.settings.keep_replies:
         arrays: dict[str, Any] = {}
         for device, sent in audit.sent.items():
-            arrays |= reply_arrays(str(device), sent)
+            arrays |= sent.to_arrays(str(device))
         (folder := directory / AUDITS / "replies").mkdir(parents=True, exist_ok=True)
         np.savez(folder / f"{round}.npz", **arrays)
     for finding in audit.record.findings:
@@ -106,7 +97,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
             message = f"{folder / 'case.npz'} does not match the SHA-256 in finding.json"
             raise ConfigError(message, code="mismatch")
         values = {"model_round": finding.round, **contents}
-        return join_case(finding.device, values, _unpack(data)), contents["scale"]
+        return Case.join(finding.device, values, _unpack(data)), contents["scale"]
 
 
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
@@ -114,7 +105,7 @@ def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
     with reading(file := directory / AUDITS / "replies" / f"{round}.npz"):
         arrays = _unpack(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}
-        return {int(device): reply_from_arrays(arrays, device) for device in devices}
+        return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
 
 
 def remove_audits(directory: Path) -> None:
@@ -157,7 +148,7 @@ def last_link(directory: Path) -> bytes:
 
 def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:
     """Write case.npz, and return the related keys of finding.json."""
-    values, arrays = split_case(case, method.coding)
+    values, arrays = case.split(method.coding)
     if verdict.expected is not None:
         arrays["expected"] = verdict.expected
     with replacing(folder / "case.npz") as draft:

@@ -14,16 +14,15 @@ The idea of audits is due to Gupta and Vaidya, arXiv 1912.09528. See docs/guides
 """
 
 from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
-from comlad.audit._cases import join_case, reply_arrays, reply_from_arrays, split_case
+from comlad.audit._cases import Case
 from comlad.audit._commitments import CommittedStates, SentReply
 from comlad.audit._comparison import arithmetic_risk, has_negligible_tolerance, rounds_alike
-from comlad.audit._draw import Draw
 from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._lookback import Lookback
 from comlad.audit._reassignment import Reassignment
 from comlad.audit._rollback import Rollback
 from comlad.audit._settings import COMMITMENT_BYTES, Audit, needs_commitments, with_audit_defaults
-from comlad.audit._verifier import Case, Verdict, Verifier
+from comlad.audit._verifier import Verdict, Verifier
 
 __all__ = [
     "COMMITMENT_BYTES",
@@ -31,7 +30,6 @@ __all__ = [
     "Auditor",
     "Case",
     "CommittedStates",
-    "Draw",
     "KeptReplies",
     "Lookback",
     "Reassignment",
@@ -43,11 +41,7 @@ __all__ = [
     "Verifier",
     "arithmetic_risk",
     "has_negligible_tolerance",
-    "join_case",
     "needs_commitments",
-    "reply_arrays",
-    "reply_from_arrays",
     "rounds_alike",
-    "split_case",
     "with_audit_defaults",
 ]

@@ -15,12 +15,11 @@ from typing import Any, Literal, NamedTuple
 
 from numpy.random import Generator
 
-from comlad.audit._cases import join_case, split_case
+from comlad.audit._cases import Case
 from comlad.audit._commitments import EMPTY_DIGEST, RawReplies, SentReply, state_digest
 from comlad.audit._comparison import Vector
-from comlad.audit._draw import Draw
-from comlad.audit._settings import Audit, needs_commitments
-from comlad.audit._verifier import Case, Verdict, Verifier
+from comlad.audit._settings import Audit, Draw, needs_commitments
+from comlad.audit._verifier import Verdict, Verifier
 from comlad.compression import Buffer
 from comlad.engine import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.errors import MessageError
@@ -162,7 +161,7 @@ class Auditor(RoundHook):
         self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
         for device, (own, names) in values.get("unaudited", {}).items():
             own_arrays = {name: arrays[f"{device}/{name}"] for name in names}
-            self._unaudited[int(device)] = join_case(int(device), own, own_arrays)
+            self._unaudited[int(device)] = Case.join(int(device), own, own_arrays)
         self.findings: list[Finding] = []
         self.add(Finding(*finding) for finding in values.get("findings", ()))
         self._recorded = len(self.findings)
@@ -210,7 +209,7 @@ class Auditor(RoundHook):
         arrays = {} if self._last_model is None else {"last_model": self._last_model}
         unaudited = {}
         for device, case in self._unaudited.items():
-            own, own_arrays = split_case(case, self.method.coding)
+            own, own_arrays = case.split(self.method.coding)
             unaudited[str(device)] = own, [*own_arrays]
             arrays |= {f"{device}/{name}": array for name, array in own_arrays.items()}
         return HookState({**values, "unaudited": unaudited}, arrays)
@@ -270,7 +269,9 @@ class Auditor(RoundHook):
         """A reply in the open round, together with the server's knowledge of the device's state."""
         replies, assignment = self.replies, self.replies.plan_of(device).assignment_for([device])
         steps, most = [replies.cohort.steps.get(device, 0)], self.method.local.settings.steps
-        case = Case(device, assignment.with_steps(steps, most), sent, replies.known_state(device))
+        replicated = self.method.estimator.replicated if replies.has_state(device) else ()
+        known = {name: replies.states[device][name] for name in replicated}
+        case = Case(device, assignment.with_steps(steps, most), sent, known)
         if self._last_model is None or not replies.has_state(device):
             return case
         # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.

@@ -12,11 +12,14 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import NamedTuple
 
+import numpy as np
+
 from comlad.audit._settings import COMMITMENT_BYTES
-from comlad.compression import Buffer, Payload
-from comlad.engine import NO_STATE, Cohort, DeviceStates, RoundPlan, array_digest
+from comlad.compression import Buffer
+from comlad.engine import NO_STATE, Cohort, DeviceStates, Payloads, RoundPlan, array_digest
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
+from comlad.problems import Arrays
 
 EMPTY_DIGEST = sha256().digest()
 # The states before and after two replies. The audit of a round ends before the next round closes.
@@ -36,6 +39,15 @@ class SentReply(NamedTuple):
         digest = sha256(self.values)
         digest.update(self.indices + self.before + self.after)
         return digest.hexdigest()
+
+    def to_arrays(self, prefix: str) -> Arrays:
+        """The bytes as arrays, whose names start with `prefix`."""
+        parts = {name: data for name, data in self._asdict().items() if data or name == "values"}
+        return {f"{prefix}/{name}": np.frombuffer(data, np.uint8) for name, data in parts.items()}
+
+    @classmethod
+    def from_arrays(cls, arrays: Arrays, prefix: str) -> "SentReply":
+        return cls(*(bytes(arrays.get(f"{prefix}/{name}", b"")) for name in cls._fields))
 
 
 @dataclass(eq=False)
@@ -70,14 +82,10 @@ class RawReplies:
             reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
             raise MessageError(reason, key="indices", code="wrong-size")
         before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
-        if not self.has_state(device):
-            is_known = before == EMPTY_DIGEST
-        else:
-            is_known = before in self.committed.get(device, ()) or (
-                device in self.cohort.recovered
-                and before == state_digest(self.recovered_state(device))
-            )
-        if not is_known:  # no proof of an attack: a restart of both ends can cause it
+        known = [*self.committed.get(device, ())] if self.has_state(device) else [EMPTY_DIGEST]
+        if device in self.cohort.recovered and self.has_state(device):
+            known.append(state_digest(self.recovered_state(device)))
+        if before not in known:  # no proof of an attack: a restart of both ends can cause it
             reason = "the reply does not start from the state that the device committed to"
             raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
         self._sent[device] = SentReply(values, indices, before, after)
@@ -92,11 +100,6 @@ class RawReplies:
         accepted = self.plan.last_accepted
         return accepted is not None and accepted[device].next_round > 0
 
-    def known_state(self, device: int) -> StateVectors:
-        """The server's copy of a part of a device's state before the round."""
-        names = self.estimator.replicated if self.has_state(device) else ()
-        return {name: self.states[device][name] for name in names}
-
     def recovered_state(self, device: int) -> StateVectors:
         """The private state that replaces a lost one in this round."""
         state = self.estimator.recover(self.states.get(device, {}), self.plan.model)
@@ -104,19 +107,15 @@ class RawReplies:
 
 
 class CommittedStates:
-    """The `DeviceHook` of audits: commits to private states, and keeps them for the auditor."""
+    """The device's half of audits: commits to private states, and keeps them for the auditor."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
         self._kept: dict[int, deque[tuple[bytes, StateVectors]]] = {}
 
     def __call__(
-        self,
-        devices: Sequence[int],
-        payloads: Sequence[Payload | None],
-        before: DeviceStates,
-        after: DeviceStates,
-    ) -> list[Payload | None]:
+        self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
+    ) -> Payloads:
         """Append the commitments to the payloads."""
         committed = list(payloads)
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):

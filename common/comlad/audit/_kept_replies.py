@@ -35,11 +35,12 @@ class KeptReplies:
         for device in sorted(replies.cohort.accepted) if is_drawn or self._has_commitments else ():
             case, note = self._auditor.case(device, sent[device]), ""
             if self._has_commitments:
-                before = self._states[device][case.sent.before] if replies.has_state(device) else {}
+                states = self._states[device]
+                before = states[case.sent.before] if replies.has_state(device) else {}
                 if device not in replies.cohort.recovered:
-                    self._forget(device)
-                after = self._verifier.state_after(replace(case, before=before))
-                self._states[device][case.sent.after] = after
+                    for outdated in states.keys() - self._auditor.committed.get(device, ()):
+                        del states[outdated]
+                states[case.sent.after] = self._verifier.state_after(replace(case, before=before))
                 if is_drawn and (state_digest(before) != case.sent.before):
                     note = "; its earlier state was forged, or its host rounds differently"
                 corrected = SentReply(case.sent.values, case.sent.indices, state_digest(before))
@@ -48,9 +49,3 @@ class KeptReplies:
                 self._scale, reason, *_ = self._verifier.verify(case, self._scale)
                 reasons[device] = reason and reason + note
         return reasons
-
-    def _forget(self, device: int) -> None:
-        """Drop the states from which a device can no longer continue."""
-        states = self._states[device]
-        for digest in states.keys() - self._auditor.committed.get(device, ()):
-            del states[digest]

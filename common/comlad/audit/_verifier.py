@@ -11,18 +11,19 @@ differently (see `_comparison`) must pass any one of them:
 """
 
 from collections.abc import Container, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.random import Generator
 
+from comlad.audit._cases import Case
 from comlad.audit._commitments import SentReply, private_state, state_digest
 from comlad.audit._comparison import Vector, could_give, dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
-from comlad.engine import Assignment, DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
+from comlad.engine import DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import LAST_MODEL, StateVectors
 from comlad.method import Method
@@ -34,29 +35,6 @@ _SHIFT, _DIRECTIONS, _MARGIN = 256, 4, 4
 # Beyond this magnitude the run has diverged, and one host may overflow where another does not.
 _HUGE = 1e30
 _WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Case:
-    """A reply to audit.
-
-    Args:
-        known: The server's copy of a part of the device's state before the round.
-        before: The private state before the round; None until the device has uploaded it.
-        after: The private state after the round; None unless it was needed and uploaded.
-    """
-
-    device: int
-    assignment: Assignment
-    sent: SentReply
-    known: StateVectors
-    before: StateVectors | None = None
-    after: StateVectors | None = None
-
-    def has_committed_states(self) -> bool:
-        """Return True if the uploaded states match the digests in the reply."""
-        pairs = (self.before, self.sent.before), (self.after, self.sent.after)
-        return all(state is None or state_digest(state) == digest for state, digest in pairs)
 
 
 class Verdict(NamedTuple):

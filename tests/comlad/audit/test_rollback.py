@@ -12,7 +12,7 @@ from marker_attack import MARKED, Marker, marked
 
 from comlad.attacks import View
 from comlad.audit import Auditor
-from comlad.audit._history import History
+from comlad.audit._rollback import History
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
