@@ -38,18 +38,12 @@ class StateRequest(NamedTuple):
 
 @dataclass(eq=False)
 class RoundAudit:
-    """The audits of a closed round. The auditor sets `record` when it concludes them.
-
-    Args:
-        sent: All replies by device id.
-        pending: The replies that were drawn for an audit, and have no verdict yet.
-        scale: S, the largest gradient coordinate so far.
-    """
+    """The audits of a closed round. The auditor sets `record` when it concludes them."""
 
     verifier: Verifier
     plan: RoundPlan
-    sent: Mapping[int, SentReply]
-    pending: list[Case]
+    sent: Mapping[int, SentReply]  # all replies, by device id
+    pending: list[Case]  # the replies that were drawn, and have no verdict yet
     scale: float
 
     def __post_init__(self) -> None:
@@ -63,7 +57,6 @@ class RoundAudit:
 
     @property
     def is_complete(self) -> bool:
-        """True if nothing is left to compute."""
         return not (self.pending or self.lookbacks)
 
     def wanted(self) -> list[StateRequest]:
@@ -115,7 +108,6 @@ class Auditor(RoundHook):
         planned_rounds: T. A late failed audit extends `rounds` beyond it.
         generator: Returns the generator for a round's draw. The default derives from the seed.
         forced: Replaces the draw when a recorded run is replayed.
-        scale: S, the largest coordinate of all gradients that the auditor has computed.
         restored_scale: The S to which a rollback returns once the audit of its round is concluded.
             Otherwise a discarded model with huge gradients would widen the tolerance for good.
         heterogeneous: The devices that may round differently. A server adds to this set.
@@ -147,7 +139,7 @@ class Auditor(RoundHook):
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
         self.forced: Collection[int] | None = None
         values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
-        self.scale: float = values["scale"]
+        self.scale: float = values["scale"]  # as in `Verdict`
         self.restored_scale: float | None = None
         self.heterogeneous.update(values.get("heterogeneous", ()))
         # By id of a device with a finding, the rounds of its last `forgive` passed audits.

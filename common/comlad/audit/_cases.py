@@ -18,20 +18,14 @@ _STATES = ("known", "before", "after")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Case:
-    """A reply to audit.
-
-    Args:
-        known: The server's copy of a part of the device's state before the round.
-        before: The private state before the round; None until the device has uploaded it.
-        after: The private state after the round; None unless it was needed and uploaded.
-    """
+    """A reply to audit."""
 
     device: int
     assignment: Assignment
     sent: SentReply
-    known: StateVectors
-    before: StateVectors | None = None
-    after: StateVectors | None = None
+    known: StateVectors  # the server's copy of a part of the device's state before the round
+    before: StateVectors | None = None  # the private state before the round, once it is uploaded
+    after: StateVectors | None = None  # the private state after it, if that was needed
 
     def has_committed_states(self) -> bool:
         """Return True if the uploaded states match the digests in the reply."""

@@ -54,16 +54,13 @@ class SentReply(NamedTuple):
 class RawReplies:
     """The bytes of a round's replies, including the rejected ones.
 
-    Args:
-        states: The server's estimator states before the round.
-        committed: The digests of the states from which each device may continue; None if replies
-            carry no commitments.
+    `committed` is `Auditor.committed`, or None if replies carry no commitments.
     """
 
     estimator: Estimator
     plan: RoundPlan
     cohort: Cohort
-    states: Mapping[int, StateVectors]
+    states: Mapping[int, StateVectors]  # the server's estimator states before the round
     committed: Mapping[int, Sequence[bytes]] | None
     _sent: dict[int, SentReply] = field(default_factory=dict)
 
@@ -92,7 +89,6 @@ class RawReplies:
         return indices
 
     def plan_of(self, device: int) -> RoundPlan:
-        """The plan that a device was sent."""
         return self.cohort.plans.get(self.cohort.round_of(device), self.plan)
 
     def has_state(self, device: int) -> bool:

@@ -53,9 +53,6 @@ class Rollback(RoundHook):
 
     The history has one entry for each round that is part of the model, up to [audit] history_mb.
     It keeps the first rounds, because a later model is clean only if all earlier updates are.
-
-    Attributes:
-        last: The result of the search in the last closed round; None if it had none.
     """
 
     name = "rollback"
@@ -68,7 +65,7 @@ class Rollback(RoundHook):
         # The devices with an accepted reply in a round that did not fit into the history.
         self._unchecked = set[int](values["unchecked"])
         self._found: tuple[RollbackRecord, int | None] | None = None  # with the entry to restore
-        self.last: RollbackRecord | None = None
+        self.last: RollbackRecord | None = None  # of the last closed round, if it had a search
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded)
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:

@@ -38,21 +38,13 @@ _WRONG_STATE = "it committed to an estimator state that does not follow from its
 
 
 class Verdict(NamedTuple):
-    """The result of an audit.
+    """The result of an audit."""
 
-    Args:
-        scale: S, the largest coordinate of all gradients that the server has computed.
-        reason: The fault in the reply; empty if it passed.
-        tolerance: The difference that was allowed in a coordinate; 0 if none was needed.
-        expected: The honest reply, decoded, if the audit failed; shape (width,).
-        needs_after: True if the audit must be repeated with the private state after the reply.
-    """
-
-    scale: float
-    reason: str = ""
-    tolerance: float = 0.0
-    expected: Vector | None = None
-    needs_after: bool = False
+    scale: float  # S, the largest coordinate of all gradients that the server has computed
+    reason: str = ""  # the fault in the reply; empty if it passed
+    tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
+    expected: Vector | None = None  # the honest reply, decoded, if the audit failed; shape (width,)
+    needs_after: bool = False  # the audit must be repeated with the state after the reply
 
 
 class _Computed(NamedTuple):

@@ -7,28 +7,7 @@ from comlad.errors import ErrorCode
 
 
 class Cohort:
-    """The devices of one round. Each participant's reply is missing, accepted or rejected.
-
-    Attributes:
-        participants: The ascending ids that were drawn; None if all devices participate.
-        devices: The ascending ids of all devices that may reply: the participants and `late`.
-        late: The round that each device was sent if that is an earlier one, by device id.
-        plans: The plans of those earlier rounds, by round.
-        sent: The devices that have been sent this round.
-        owing: The busy devices.
-        arrived: The devices whose reply has arrived in this round, even if it was empty.
-        too_late: The round of each reply that had expired when it arrived, by device id.
-        cached: The round of each cached update that is recent enough to count, by device id.
-        distrusted: The devices whose latest reply was rejected in an earlier round.
-        rejected: The reason for each rejected reply, by device id.
-        excluded: All devices that are excluded in this round. Participants are also `rejected`.
-        ignored: Excluded participants whose reply may still arrive.
-        declined: Devices that have announced that they will send no update in this round.
-        recovered: Devices that lost their state and fetched a replacement from the server.
-        steps: The number of local steps that a reply claims if it is below K, by device id.
-        samples: The number of training samples that each device claims to have.
-        held_out: The number of samples that each device claims to hold out.
-    """
+    """The devices of one round. Each participant's reply is missing, accepted or rejected."""
 
     def __init__(
         self,
@@ -37,23 +16,28 @@ class Cohort:
         participants: tuple[int, ...] | None = None,
         late: Mapping[int, int] | None = None,
     ) -> None:
-        self.round, self.participants, self.late = round, participants, dict(late or {})
-        self.devices: Sequence[int] = range(count)
+        self.round, self.participants = round, participants  # ascending; None means all devices
+        self.late = dict(late or {})  # the earlier round that each busy device was sent
+        self.plans: Mapping[int, RoundPlan] = {}  # of those rounds
+        self.devices: Sequence[int] = range(count)  # all that may reply, ascending
         if participants is not None:
             self.devices = tuple(sorted([*participants, *self.late]))
-        self.sent, self.owing, self.arrived = set[int](), set(self.late), set[int]()
-        self.plans: Mapping[int, RoundPlan] = {}
-        self.too_late: dict[int, int] = {}
-        self.cached: dict[int, int] = {}
-        self.distrusted = frozenset[int]()
+        self.sent = set[int]()  # were sent this round
+        self.owing = set(self.late)  # are busy
+        self.arrived = set[int]()  # their reply has arrived, even if it was empty
+        self.too_late: dict[int, int] = {}  # the round of each reply that had expired on arrival
         self.missing, self.accepted = set(self.devices), set[int]()
-        self.rejected: dict[int, str] = {}
+        self.rejected: dict[int, str] = {}  # with the reason
         self.not_finite = 0  # the number of replies that were rejected for NaN or infinity
-        self.excluded, self.ignored, self.recovered = set[int](), set[int](), set[int]()
-        self.declined = set[int]()
-        self.steps: dict[int, int] = {}
-        self.samples: Mapping[int, int] = {}
-        self.held_out: Mapping[int, int] = {}
+        self.distrusted = frozenset[int]()  # their latest reply was rejected in an earlier round
+        self.cached: dict[int, int] = {}  # the round of each cached update that still counts
+        self.excluded = set[int]()  # the participants among them are also `rejected`
+        self.ignored = set[int]()  # excluded participants whose reply may still arrive
+        self.declined = set[int]()  # have announced that they will send no update
+        self.recovered = set[int]()  # fetched a lost state from the server
+        self.steps: dict[int, int] = {}  # the claimed number of local steps, if it is below K
+        self.samples: Mapping[int, int] = {}  # the claimed number of training samples
+        self.held_out: Mapping[int, int] = {}  # the claimed number of test samples
 
     @property
     def counted(self) -> set[int]:

@@ -29,20 +29,14 @@ _FINAL = Payload, type(None)
 
 
 class Interceptor:
-    """The points at which an attack can alter a round. This base class alters nothing.
+    """The points at which an attack can alter a round. This base class alters nothing."""
 
-    Attributes:
-        attack_states: The attack's new state by device id.
-        simulated: The new states of the honest devices that an omniscient attacker simulates.
-    """
-
-    attack_states: Mapping[int, StateVectors] = {}
-    simulated: Mapping[int, StateVectors] = {}
+    attack_states: Mapping[int, StateVectors] = {}  # the attack's new states, by device id
+    simulated: Mapping[int, StateVectors] = {}  # the new states of simulated honest devices
 
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
-        """Run the local update."""
         return local(batch, states)
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
@@ -108,22 +102,14 @@ class DeviceGroup:
 
 
 class DeviceRound(NamedTuple):
-    """The intermediate results of a round, with one entry per slot.
-
-    Args:
-        gradients: The results of the local update.
-        residuals: The inputs of the compressor.
-        payloads: The compressed messages; None if a device sends no reply.
-        pending: The estimator states before they take the message into account.
-        trained: The new optimizer states.
-    """
+    """The intermediate results of a round, with one entry per slot."""
 
     method: DeviceMethod
     gradients: Sequence[LocalGradient]
-    residuals: Sequence[Message]
+    residuals: Sequence[Message]  # the inputs of the compressor
     payloads: Payloads
-    pending: Sequence[StateVectors]
-    trained: Sequence[StateVectors]
+    pending: Sequence[StateVectors]  # the estimator states before they account for the message
+    trained: Sequence[StateVectors]  # the new optimizer states
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """The state of a device after it has sent a payload."""

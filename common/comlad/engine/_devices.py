@@ -133,7 +133,6 @@ class Devices(Validated):
 
     @property
     def participants(self) -> int:
-        """The number of devices that participate in a round."""
         return self.count if self.per_round is None else self.per_round
 
     @property
@@ -190,7 +189,6 @@ class Secrets:
 
     @cached_property
     def keys(self) -> tuple[bytes, ...]:
-        """The random key of each of the N devices."""
         return tuple(device_key(self.seed, device) for device in range(self.devices.count))
 
     @cached_property
@@ -199,7 +197,6 @@ class Secrets:
         return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
 
     def byzantine(self, round: int) -> frozenset[int]:
-        """The devices that are Byzantine in a round."""
         if self.devices.redraw:
             return byzantine_devices(self.devices, self.seed, round)
         return self.always_byzantine

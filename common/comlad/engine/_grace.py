@@ -38,7 +38,6 @@ class GracePeriod:
         return [[*self._sent.items()], [*self._reply_seconds.items()]]
 
     def restore(self, state: list[Any]) -> None:
-        """Continue from the result of `state`."""
         self._sent, self._reply_seconds = map(dict, state)
 
     def update(self) -> None:

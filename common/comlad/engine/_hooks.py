@@ -22,14 +22,10 @@ class RoundHook:
     """Observes the rounds on the server. Each round calls the methods in the order listed here.
 
     `record` and `state` may be called after the next round has opened, but before it closes.
-
-    Attributes:
-        name: The hook's name in snapshots.
-        rounds: The number of rounds that the hook requires; the run is extended if necessary.
     """
 
-    name = ""
-    rounds = 0
+    name = ""  # in snapshots
+    rounds = 0  # the run is extended to at least this number of rounds
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         """Start observing a round, and return the plan to broadcast."""

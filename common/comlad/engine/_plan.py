@@ -33,19 +33,12 @@ class LastAccepted(NamedTuple):
 
 
 class CachedUpdate(NamedTuple):
-    """A device's latest accepted update, as the aggregator receives it.
+    """A device's latest accepted update, as the aggregator receives it."""
 
-    Args:
-        round: The round of the model at which it was computed.
-        values: Its values, shape (width,) or that of `indices`.
-        indices: The ascending coordinates of the values; None for a dense vector.
-        buffers: The buffers that came with it, shape (B,); None if the model has none.
-    """
-
-    round: int
-    values: Vector
-    indices: NDArray[Any] | None = None
-    buffers: Vector | None = None
+    round: int  # of the model at which it was computed
+    values: Vector  # shape (width,), or that of `indices`
+    indices: NDArray[Any] | None = None  # ascending; None for a dense vector
+    buffers: Vector | None = None  # shape (B,); None if the model has none
 
 
 class UpdateCache(NamedTuple):
@@ -60,70 +53,39 @@ EMPTY_CACHE = UpdateCache({})
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ServerState:
-    """The server's state between two rounds.
+    """The server's state between two rounds."""
 
-    Args:
-        round: t, the number of closed rounds.
-        model: x_t, with the type of the problem's gradients and shape (Q,).
-        estimator_states: The server's estimator state by device id, such as g_i of Byz-DM21.
-        last_accepted: By device id; empty for stateless methods.
-        aggregate: g_{t−1}, shape (Q,); None before the first step, or if no stage needs it.
-        aggregator_state: The state of the aggregator stage, such as a decoder's suspects.
-        step_state: The state of the server optimizer, such as its momentum.
-        sent: The state of the downlink; None unless it is compressed.
-        cache: The updates that the last round aggregated; empty if rounds are synchronous.
-        buffers: The model's buffers, such as BatchNorm statistics, shape (B,).
-        discarded: The number of closed rounds that rollbacks have removed from the model.
-    """
-
-    round: int
-    model: Vector
-    estimator_states: Mapping[int, StateVectors] = field(default_factory=dict)
-    last_accepted: Mapping[int, LastAccepted] = field(default_factory=dict)
-    aggregate: NDArray[np.float64] | None = None
+    round: int  # t, the number of closed rounds
+    model: Vector  # x_t, with the type of the problem's gradients and shape (Q,)
+    estimator_states: Mapping[int, StateVectors] = field(default_factory=dict)  # by device id
+    last_accepted: Mapping[int, LastAccepted] = field(default_factory=dict)  # empty if stateless
+    aggregate: NDArray[np.float64] | None = None  # g_{t−1}, shape (Q,), if a stage needs it
     aggregator_state: Mapping[str, NDArray[np.generic]] = field(default_factory=dict)
     step_state: StepState = field(default_factory=dict)
-    sent: SentModel | None = None
-    cache: UpdateCache = EMPTY_CACHE
-    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
-    discarded: int = 0
+    sent: SentModel | None = None  # the downlink's state; None unless it is compressed
+    cache: UpdateCache = EMPTY_CACHE  # empty if rounds are synchronous
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)  # shape (B,)
+    discarded: int = 0  # the number of closed rounds that rollbacks have removed from the model
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Assignment:
-    """The part of a round's plan that one device process receives, with one row per device.
-
-    Args:
-        round: t.
-        plan_id: 32 random bits that every reply to this plan repeats.
-        model: x_t as it is sent, with the type of the problem's gradients and shape (Q,).
-        permutation: p_t, shape (N,); None if each device receives its own subsets instead.
-        tasks: T_i, each device's row of the task matrix, shape (rows,).
-        subsets: The d subsets of each task, shape (rows, d); None if p_t is sent.
-        common_mask_key: The key of the sparsification mask that all devices share, or empty.
-        mask_keys: The key of each device's own mask, or empty.
-        full_round: If true, devices use all their samples instead of a minibatch.
-        last_accepted: Each device's last accepted reply; None if devices keep no state.
-        slots: The position in the process of each row's device; None if all participate.
-        steps: The local steps of each row's device; None if all take all K. They are not sent.
-        max_staleness: The number of later rounds in which a reply may still count.
-        buffers: The model's buffers, shape (B,).
-    """
+    """The part of a round's plan that one device process receives, with one row per device."""
 
     round: int
-    plan_id: int
-    model: Vector
-    permutation: _Indices | None
-    tasks: _Indices
-    subsets: _Indices | None = None
-    common_mask_key: bytes = b""
-    mask_keys: tuple[bytes, ...] = ()
-    full_round: bool = False
-    last_accepted: tuple[LastAccepted, ...] | None = None
-    slots: tuple[int, ...] | None = None
-    steps: Sequence[Steps] | None = None
-    max_staleness: int = 0
-    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
+    plan_id: int  # 32 random bits that every reply to this plan repeats
+    model: Vector  # x_t as it is sent, with the type of the problem's gradients and shape (Q,)
+    permutation: _Indices | None  # p_t, shape (N,); None if `subsets` are sent instead
+    tasks: _Indices  # T_i, each device's row of the task matrix, shape (rows,)
+    subsets: _Indices | None = None  # shape (rows, d)
+    common_mask_key: bytes = b""  # the key of the sparsification mask that all devices share
+    mask_keys: tuple[bytes, ...] = ()  # the key of each device's own mask
+    full_round: bool = False  # devices use all their samples instead of a minibatch
+    last_accepted: tuple[LastAccepted, ...] | None = None  # None if devices keep no state
+    slots: _Ids | None = None  # each row's position in the process; None if all participate
+    steps: Sequence[Steps] | None = None  # None if all devices take all K local steps; not sent
+    max_staleness: int = 0  # the number of later rounds in which a reply may still count
+    buffers: Vector = field(default_factory=lambda: NO_BUFFERS)  # shape (B,)
 
     def task_subsets(self, coding: Coding) -> _Indices:
         """The subsets of each device's task, shape (rows, d)."""
@@ -149,19 +111,12 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RoundPlan(Assignment):
-    """The plan for all N devices; row i belongs to device i.
+    """The plan for all N devices; row i belongs to device i."""
 
-    Args:
-        participants: The ascending ids of the participating devices; None for all.
-        sent: The id and the latest updates of the model, if the downlink is compressed.
-        checksum: The `model_checksum` against which devices verify their copy, if they should.
-        omits_identity: If true, the permutation is not sent while it is the identity.
-    """
-
-    participants: _Ids | None = None
+    participants: _Ids | None = None  # ascending; None means all
     sent: SentModel | None = None
-    checksum: int | None = None
-    omits_identity: bool = False
+    checksum: int | None = None  # the `model_checksum` against which devices verify their copy
+    omits_identity: bool = False  # the permutation is not sent while it is the identity
 
     def slots_for(self, devices: Sequence[int]) -> tuple[int, ...] | None:
         """The slots of a process's participating devices; None if all of them participate."""

@@ -27,14 +27,7 @@ _BLOCK = 2**20
 
 
 class Replies:
-    """The replies that arrive during one round. Each device has one attempt.
-
-    Attributes:
-        compressors: The compressor that each device must use in this round, by device id.
-        checksums: The CRC-32 of each reply's values, if replies identify the devices' states.
-        buffers: The buffers of each reply by device id; empty if the model has none.
-        stray: The device id and the reason for each message that was not an expected reply.
-    """
+    """The replies that arrive during one round. Each device has one attempt."""
 
     def __init__(
         self, method: Method, plan: RoundPlan, cohort: Cohort, hooks: Sequence[RoundHook] = ()
@@ -44,10 +37,10 @@ class Replies:
         self.collector: Collector = _Copies()
         if not plan.max_staleness:
             self.collector = method.aggregator.open(cohort.devices, plan.common_mask_key)
-        self.compressors = method.compressors(plan.full_round, plan.starts_fresh())
-        self.checksums: dict[int, int] = {}
+        self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
+        self.checksums: dict[int, int] = {}  # the CRC-32 of the values, if it identifies a state
         self.buffers: dict[int, NDArray[Any]] = {}
-        self.stray: list[tuple[int, str]] = []
+        self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""

@@ -30,17 +30,11 @@ from comlad.method import RoundAggregator
 
 
 class Tally(NamedTuple):
-    """The replies that count in a round.
+    """The replies that count in a round."""
 
-    Args:
-        devices: The ascending ids of the devices with an accepted reply or a cached update.
-        f: The number of these that may be Byzantine; with weights, their largest total weight.
-        weights: The weight of each device, shape (n,); None if replies are unweighted.
-    """
-
-    devices: tuple[int, ...]
-    f: int
-    weights: NDArray[np.int64] | None = None
+    devices: tuple[int, ...]  # ascending; they have an accepted reply or a cached update
+    f: int  # the number of these that may be Byzantine; with weights, their largest total weight
+    weights: NDArray[np.int64] | None = None  # shape (n,); None if replies are unweighted
 
 
 class TooFew(NamedTuple):
@@ -51,27 +45,19 @@ class TooFew(NamedTuple):
 
 
 class Roster:
-    """Tracks the devices of a run across rounds. The aggregator's limits determine f.
-
-    Attributes:
-        banned: The reason why each banned device is excluded for the rest of the run.
-        weigh: Turns sample counts into weights; None if replies are unweighted.
-        samples: The first sample count that each device claimed; empty without weights.
-        last_excluded: The devices that were excluded in the last closed round.
-        busy: The round that each device was sent if it was busy when the last round closed.
-    """
+    """Tracks the devices of a run across rounds. The aggregator's limits determine f."""
 
     def __init__(self, devices: Devices, seed: int, aggregator: RoundAggregator) -> None:
         self.devices, self._seed, self._aggregator = devices, seed, aggregator
-        self.weigh: Callable[[Mapping[int, int]], Weighting] | None = None
-        self.banned: dict[int, str] = {}
+        self.weigh: Callable[[Mapping[int, int]], Weighting] | None = None  # from sample counts
+        self.banned: dict[int, str] = {}  # with the reason
         self._banned_from: dict[int, int] = {}  # the first round of each ban
         self._revoked: dict[int, str] = {}
         self._evictions: set[tuple[int, int]] = set()
         self._open: Cohort | None = None
-        self.samples: Mapping[int, int] = {}
-        self.last_excluded: Collection[int] = ()
-        self.busy: Mapping[int, int] = {}
+        self.samples: Mapping[int, int] = {}  # each device's first claim; empty without weights
+        self.last_excluded: Collection[int] = ()  # in the last closed round
+        self.busy: Mapping[int, int] = {}  # the rounds still owed when the last round closed
         self.grace = GracePeriod(devices.grace_factor)
 
     @property

@@ -29,20 +29,15 @@ from comlad.rng import Stream, run_generator
 class Outcome:
     """The result of a round.
 
-    Args:
-        skipped: The reason why the model did not change; None if it did.
-        suspects: The ids of devices that a gradient code identified as Byzantine.
-        decode_failed: True if a gradient code could not be decoded.
-        distances: ‖v_i − g_t‖ by device id, infinite or NaN on overflow. Empty if distances were
-            not measured, the round was skipped, or a gradient code was decoded.
-        update_norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
+    `distances` has ‖v_i − g_t‖ by device id, infinite or NaN on overflow. It is empty if distances
+    were not measured, the round was skipped, or a gradient code was decoded.
     """
 
-    skipped: str | None = None
-    suspects: tuple[int, ...] = ()
+    skipped: str | None = None  # the reason why the model did not change
+    suspects: tuple[int, ...] = ()  # the devices that a gradient code identified as Byzantine
     decode_failed: bool = False
     distances: Mapping[int, float] = field(default_factory=dict)
-    update_norm: float = field(default=0.0, compare=False)
+    update_norm: float = field(default=0.0, compare=False)  # ‖x_{t+1} − x_t‖₂; may be infinite
 
 
 # Byzantine vectors may overflow. That is harmless, because the new model is checked.

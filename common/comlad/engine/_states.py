@@ -30,11 +30,8 @@ from comlad.method import StateLayout
 class DeviceState(NamedTuple):
     """The state of one device between rounds.
 
-    Args:
-        estimator: The state of its estimator and its optimizer.
-        attack: The state of its attack, if it may be Byzantine.
-        simulated: The same state as omniscient attackers compute it, assuming that every reply was
-            accepted. None if it equals `estimator`.
+    `estimator` includes the optimizer's state. `simulated` is the same state as omniscient
+    attackers compute it, assuming that every reply was accepted; None if the two are equal.
     """
 
     estimator: StateVectors

@@ -106,7 +106,6 @@ class Timeline:
         return {"exchanges": [*self.exchanges.items()], "events": [*self._events], "shared": shared}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue from the result of `state`."""
         self.exchanges = {tuple(ids): Exchange(*each) for ids, each in state["exchanges"]}
         self._events = [(time, tuple(ids), stage) for time, ids, stage in state["events"]]
         for shared, (time, served, flows) in zip(self._shared, state["shared"], strict=True):

@@ -33,31 +33,21 @@ Observer = Callable[[Assignment, Sequence[Payload | None]], object]
 
 @dataclass(eq=False)
 class SimulatedDevices:
-    """Runs all N devices; see `Simulation` for `observe`, and `ArrivalSource` for `local_steps`.
-
-    Attributes:
-        attackers: The devices that are Byzantine in every round.
-        states: The devices' states after their last accepted replies.
-        committed: The private states for audits; None unless audits need them.
-        payloads: The replies that have been computed, by device id; None for an empty reply.
-        metrics: The metrics that devices report with these replies, by device id.
-        omniscient: The attackers that use the honest devices' updates.
-        deferred: The attackers that wait for the round's honest replies before they compute.
-        remote: The attackers that were separate processes in the run that is being replayed.
-    """
+    """Runs all N devices; see `Simulation` for `observe`, and `ArrivalSource` for `local_steps`."""
 
     group: DeviceGroup
-    attackers: frozenset[int]
-    states: DeviceStates
-    committed: CommittedStates | None
+    attackers: frozenset[int]  # the devices that are Byzantine in every round
+    states: DeviceStates  # after the last accepted replies
+    committed: CommittedStates | None  # None unless audits need the private states
     observe: Observer
     local_steps: Callable[[int], Mapping[int, int]]
 
     def __post_init__(self) -> None:
         self.omniscient = self.attackers if is_omniscient(self.group) else frozenset[int]()
-        self.deferred = self.remote = frozenset[int]()
-        self.payloads: dict[int, Payload | None] = {}
-        self.metrics: dict[int, Mapping[str, float]] = {}
+        self.deferred = frozenset[int]()  # attackers that wait for the round's honest replies
+        self.remote = frozenset[int]()  # attackers that were separate processes in a replayed run
+        self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
+        self.metrics: dict[int, Mapping[str, float]] = {}  # to report with these replies
         self._after: dict[int, DeviceState] = {}  # the states if these replies are accepted
         self._simulated: dict[int, DeviceStates] = {}  # by attacker; see `_compute_remote`
 
