@@ -15,12 +15,11 @@ from typing import Any, Literal, NamedTuple
 
 from numpy.random import Generator
 
-from comlad.audit._cases import join_case, split_case
+from comlad.audit._cases import Case
 from comlad.audit._commitments import EMPTY_DIGEST, RawReplies, SentReply, state_digest
 from comlad.audit._comparison import Vector
-from comlad.audit._draw import Draw
-from comlad.audit._settings import Audit, needs_commitments
-from comlad.audit._verifier import Case, Verdict, Verifier
+from comlad.audit._settings import Audit, Draw, needs_commitments
+from comlad.audit._verifier import Verdict, Verifier
 from comlad.compression import Buffer
 from comlad.engine import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.errors import MessageError
@@ -39,18 +38,12 @@ class StateRequest(NamedTuple):
 
 @dataclass(eq=False)
 class RoundAudit:
-    """The audits of a closed round. The auditor sets `record` when it concludes them.
-
-    Args:
-        sent: All replies by device id.
-        pending: The replies that were drawn for an audit, and have no verdict yet.
-        scale: S, the largest gradient coordinate so far.
-    """
+    """The audits of a closed round. The auditor sets `record` when it concludes them."""
 
     verifier: Verifier
     plan: RoundPlan
-    sent: Mapping[int, SentReply]
-    pending: list[Case]
+    sent: Mapping[int, SentReply]  # all replies, by device id
+    pending: list[Case]  # the replies that were drawn, and have no verdict yet
     scale: float
 
     def __post_init__(self) -> None:
@@ -64,7 +57,6 @@ class RoundAudit:
 
     @property
     def is_complete(self) -> bool:
-        """True if nothing is left to compute."""
         return not (self.pending or self.lookbacks)
 
     def wanted(self) -> list[StateRequest]:
@@ -116,7 +108,6 @@ class Auditor(RoundHook):
         planned_rounds: T. A late failed audit extends `rounds` beyond it.
         generator: Returns the generator for a round's draw. The default derives from the seed.
         forced: Replaces the draw when a recorded run is replayed.
-        scale: S, the largest coordinate of all gradients that the auditor has computed.
         restored_scale: The S to which a rollback returns once the audit of its round is concluded.
             Otherwise a discarded model with huge gradients would widen the tolerance for good.
         heterogeneous: The devices that may round differently. A server adds to this set.
@@ -148,7 +139,7 @@ class Auditor(RoundHook):
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
         self.forced: Collection[int] | None = None
         values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
-        self.scale: float = values["scale"]
+        self.scale: float = values["scale"]  # as in `Verdict`
         self.restored_scale: float | None = None
         self.heterogeneous.update(values.get("heterogeneous", ()))
         # By id of a device with a finding, the rounds of its last `forgive` passed audits.
@@ -162,7 +153,7 @@ class Auditor(RoundHook):
         self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
         for device, (own, names) in values.get("unaudited", {}).items():
             own_arrays = {name: arrays[f"{device}/{name}"] for name in names}
-            self._unaudited[int(device)] = join_case(int(device), own, own_arrays)
+            self._unaudited[int(device)] = Case.join(int(device), own, own_arrays)
         self.findings: list[Finding] = []
         self.add(Finding(*finding) for finding in values.get("findings", ()))
         self._recorded = len(self.findings)
@@ -210,7 +201,7 @@ class Auditor(RoundHook):
         arrays = {} if self._last_model is None else {"last_model": self._last_model}
         unaudited = {}
         for device, case in self._unaudited.items():
-            own, own_arrays = split_case(case, self.method.coding)
+            own, own_arrays = case.split(self.method.coding)
             unaudited[str(device)] = own, [*own_arrays]
             arrays |= {f"{device}/{name}": array for name, array in own_arrays.items()}
         return HookState({**values, "unaudited": unaudited}, arrays)
@@ -270,7 +261,9 @@ class Auditor(RoundHook):
         """A reply in the open round, together with the server's knowledge of the device's state."""
         replies, assignment = self.replies, self.replies.plan_of(device).assignment_for([device])
         steps, most = [replies.cohort.steps.get(device, 0)], self.method.local.settings.steps
-        case = Case(device, assignment.with_steps(steps, most), sent, replies.known_state(device))
+        replicated = self.method.estimator.replicated if replies.has_state(device) else ()
+        known = {name: replies.states[device][name] for name in replicated}
+        case = Case(device, assignment.with_steps(steps, most), sent, known)
         if self._last_model is None or not replies.has_state(device):
             return case
         # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.

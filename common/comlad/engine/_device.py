@@ -24,33 +24,26 @@ from comlad.rng import Purpose, device_generator, restarter
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None
+Payloads = list[Payload | None]  # by slot; None if a device sends no reply
 _FINAL = Payload, type(None)
 
 
 class Interceptor:
-    """The points at which an attack can alter a round. This base class alters nothing.
+    """The points at which an attack can alter a round. This base class alters nothing."""
 
-    Attributes:
-        attack_states: The attack's new state by device id.
-        simulated: The new states of the honest devices that an omniscient attacker simulates.
-    """
-
-    attack_states: Mapping[int, StateVectors] = {}
-    simulated: Mapping[int, StateVectors] = {}
+    attack_states: Mapping[int, StateVectors] = {}  # the attack's new states, by device id
+    simulated: Mapping[int, StateVectors] = {}  # the new states of simulated honest devices
 
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
-        """Run the local update."""
         return local(batch, states)
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
         """Replace the estimators' vectors before error feedback and compression."""
         return vectors
 
-    def messages(
-        self, residuals: Sequence[Message], payloads: list[Payload | None]
-    ) -> list[Payload | None]:
+    def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         """Replace the compressed messages after the devices' states have been updated."""
         return payloads
 
@@ -90,7 +83,7 @@ class DeviceGroup:
         restart = restarter(self._generator, Purpose.COMPRESSION, assignment.round)
         return [Draws(partial(restart, self.keys[i]), assignment.mask_key(i)) for i in slots]
 
-    def compress(self, assignment: Assignment, messages: Sequence[Message]) -> list[Payload | None]:
+    def compress(self, assignment: Assignment, messages: Sequence[Message]) -> Payloads:
         """Compress the vectors among the messages of all slots; pass on the others."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
@@ -109,29 +102,19 @@ class DeviceGroup:
 
 
 class DeviceRound(NamedTuple):
-    """The intermediate results of a round, with one entry per slot.
-
-    Args:
-        gradients: The results of the local update.
-        residuals: The inputs of the compressor.
-        payloads: The compressed messages; None if a device sends no reply.
-        pending: The estimator states before they take the message into account.
-        trained: The new optimizer states.
-        commits: True if the estimator's state depends on the message that is sent.
-    """
+    """The intermediate results of a round, with one entry per slot."""
 
     method: DeviceMethod
     gradients: Sequence[LocalGradient]
-    residuals: Sequence[Message]
-    payloads: list[Payload | None]
-    pending: Sequence[StateVectors]
-    trained: Sequence[StateVectors]
-    commits: bool
+    residuals: Sequence[Message]  # the inputs of the compressor
+    payloads: Payloads
+    pending: Sequence[StateVectors]  # the estimator states before they account for the message
+    trained: Sequence[StateVectors]  # the new optimizer states
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """The state of a device after it has sent a payload."""
         state = self.pending[slot]
-        if payload is not None and self.commits:
+        if payload is not None and learns_from_messages(self.method.estimator):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
             payload.write_to(decoded)
             residual = self.residuals[slot]
@@ -160,14 +143,13 @@ def run_devices(
         if not isinstance(message, _FINAL):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
     payloads = group.compress(assignment, residuals)
-    commits = learns_from_messages(estimator)
-    return DeviceRound(method, gradients, residuals, payloads, pending, trained, commits)
+    return DeviceRound(method, gradients, residuals, payloads, pending, trained)
 
 
 @np.errstate(over="ignore", invalid="ignore")
 def device_messages(
     group: DeviceGroup, assignment: Assignment, states: DeviceStates
-) -> tuple[list[Payload | None], DeviceStates]:
+) -> tuple[Payloads, DeviceStates]:
     """Compute the payload of each slot, and the states of all devices after sending.
 
     A payload is None if the device sends no reply. A device whose reply is not accepted must return

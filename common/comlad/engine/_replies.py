@@ -27,29 +27,20 @@ _BLOCK = 2**20
 
 
 class Replies:
-    """The replies that arrive during one round. Each device has one attempt.
-
-    Attributes:
-        compressors: The compressor that each device must use in this round, by device id.
-        checksums: The CRC-32 of each reply's values, if replies identify the devices' states.
-        buffers: The buffers of each reply by device id; empty if the model has none.
-        stray: The device id and the reason for each message that was not an expected reply.
-    """
+    """The replies that arrive during one round. Each device has one attempt."""
 
     def __init__(
         self, method: Method, plan: RoundPlan, cohort: Cohort, hooks: Sequence[RoundHook] = ()
     ) -> None:
         self.method, self.plan, self.cohort, self._hooks = method, plan, cohort, hooks
         self.plans = {**cohort.plans, plan.round: plan}
-        self.collector: Collector = (
-            _Copies()
-            if plan.max_staleness
-            else method.aggregator.open(cohort.devices, plan.common_mask_key)
-        )
-        self.compressors = method.compressors(plan.full_round, plan.starts_fresh())
-        self.checksums: dict[int, int] = {}
+        self.collector: Collector = _Copies()
+        if not plan.max_staleness:
+            self.collector = method.aggregator.open(cohort.devices, plan.common_mask_key)
+        self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
+        self.checksums: dict[int, int] = {}  # the CRC-32 of the values, if it identifies a state
         self.buffers: dict[int, NDArray[Any]] = {}
-        self.stray: list[tuple[int, str]] = []
+        self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""
@@ -127,8 +118,15 @@ class Replies:
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
         devices, values, indices = zip(*replies.values(), strict=True)
+        compressor, width = self.compressors[devices[0]], self.method.width
+        masks: list[Any] = [None] * len(devices)
         try:
-            payloads = self._read(devices, list(zip(values, indices, strict=True)))
+            if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
+                masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
+            payloads = read_all(compressor, list(zip(values, indices, strict=True)), width, masks)
+            decoded = [payload.values for payload in payloads]  # a single one may be very long
+            joined = decoded[0] if len(decoded) == 1 else np.concatenate(decoded)
+            _require_finite(joined, self.method.dtype)
         except Exception as error:
             if len(replies) == 1:
                 return dict.fromkeys(replies, error)
@@ -139,20 +137,6 @@ class Replies:
         if self.method.state.is_identified_by_reply:
             self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
         return {}
-
-    def _read(
-        self, devices: Sequence[int], messages: list[tuple[Buffer, bytes]]
-    ) -> Sequence[Payload]:
-        compressor, width = self.compressors[devices[0]], self.method.width
-        # Indices that follow from a key in the plan are not sent. The server draws them again.
-        masks: list[Any] = [None] * len(devices)
-        if self.plan.mask_key(0):
-            masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
-        payloads = read_all(compressor, messages, width, masks)
-        values = [payload.values for payload in payloads]
-        joined = values[0] if len(values) == 1 else np.concatenate(values)  # one may be very long
-        _require_finite(joined, self.method.dtype)
-        return payloads
 
 
 def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:

@@ -29,20 +29,15 @@ from comlad.rng import Stream, run_generator
 class Outcome:
     """The result of a round.
 
-    Args:
-        skipped: The reason why the model did not change; None if it did.
-        suspects: The ids of devices that a gradient code identified as Byzantine.
-        decode_failed: True if a gradient code could not be decoded.
-        distances: ‖v_i − g_t‖ by device id, infinite or NaN on overflow. Empty if distances were
-            not measured, the round was skipped, or a gradient code was decoded.
-        update_norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
+    `distances` has ‖v_i − g_t‖ by device id, infinite or NaN on overflow. It is empty if distances
+    were not measured, the round was skipped, or a gradient code was decoded.
     """
 
-    skipped: str | None = None
-    suspects: tuple[int, ...] = ()
+    skipped: str | None = None  # the reason why the model did not change
+    suspects: tuple[int, ...] = ()  # the devices that a gradient code identified as Byzantine
     decode_failed: bool = False
     distances: Mapping[int, float] = field(default_factory=dict)
-    update_norm: float = field(default=0.0, compare=False)
+    update_norm: float = field(default=0.0, compare=False)  # ‖x_{t+1} − x_t‖₂; may be infinite
 
 
 # Byzantine vectors may overflow. That is harmless, because the new model is checked.
@@ -129,20 +124,18 @@ def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
     method, cohort = replies.method, replies.cohort
     devices = sorted(cohort.accepted)
     payloads = replies.collector.take(devices)
+    is_estimated = not aggregates_messages(method.estimator)
+    rows = [np.empty(method.width, method.dtype) for _ in devices if is_estimated]
+    for row, payload in zip(rows, payloads, strict=False):
+        payload.write_to(row)
+    state = reconstruct(state, replies, devices, rows)
     updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
-    for device, payload in zip(devices, payloads, strict=True):
-        sent = payload.values, payload.indices, replies.buffers.get(device)
-        updates[device] = CachedUpdate(cohort.round_of(device), *sent)
-    if aggregates_messages(method.estimator):
-        state = reconstruct(state, replies, devices, ())
-    else:
-        rows = [np.empty(method.width, method.dtype) for _ in devices]
-        for row, payload in zip(rows, payloads, strict=True):
-            payload.write_to(row)
-        state = reconstruct(state, replies, devices, rows)
-        for device, row in zip(devices, rows, strict=True):
-            values = _shared(row, state.estimator_states.get(device, {}))
-            updates[device] = updates[device]._replace(values=values, indices=None)
+    for i, device in enumerate(devices):
+        values, indices = payloads[i].values, payloads[i].indices
+        if is_estimated:
+            values, indices = _shared(rows[i], state.estimator_states.get(device, {})), None
+        buffers = replies.buffers.get(device)
+        updates[device] = CachedUpdate(cohort.round_of(device), values, indices, buffers)
     return replace(state, cache=UpdateCache(updates, frozenset(cohort.faulty - cohort.excluded)))
 
 
