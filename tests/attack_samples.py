@@ -164,7 +164,7 @@ def regression_view(task: int = 4, seed: int = 3, round: int = 2, model_seed: in
     """What one of two Byzantine devices of seven knows: a linear regression, d = 2, Q = 5."""
     problem = LinearRegression(dimension=5)
     objective = problem.objective(problem.load(7, 0))
-    for array in (objective.features, objective.targets):
+    for array in (objective.features, objective.labels):
         array.flags.writeable = False
     return view_of(
         np.zeros((7, 5)),

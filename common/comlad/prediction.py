@@ -3,10 +3,8 @@
 import json
 import logging
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from math import prod
-from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
 
@@ -15,17 +13,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from comlad.config import error_context, load_references, read_toml
-from comlad.datasets import (
-    SCALE_KEYS,
-    Encoding,
-    SampleData,
-    Samples,
-    data_error,
-    evaluation_data,
-    far_columns,
-    listed,
-    read_new_samples,
-)
+from comlad.datasets import Encoding, SampleData, evaluation_data, far_columns, read_new_samples
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Prepared, read_start_buffers
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
@@ -39,7 +27,7 @@ logger = logging.getLogger(__name__)
 # Warn if the range of unscaled samples differs from the range in training by more than this factor.
 _MAX_FACTOR = 20
 # The keys of [problem] that describe the training data, which a prediction must not depend on.
-_DATA_KEYS = {"data", "test", "label", "owner", "standardize", "columns", "shape", "class_weights"}
+_DATA_KEYS = {"data", "label", "owner", "standardize", "class_weights", *SampleData.DEVICE_KEYS}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -95,7 +83,7 @@ class Model:
             ConfigError: The samples cannot be read or do not fit the model.
         """
         encoding = self.encoding
-        source, found = self._read(samples)
+        source, found = read_new_samples(samples, encoding.label, encoding.columns)
         features = encoding.arranged_features(source, found)
         known, unscored = np.zeros(len(features)), "not every sample has a label"
         if encoding.classes is None and self.problem.has_raw_labels():
@@ -110,11 +98,11 @@ class Model:
         for warning in self._warnings(features, arrays["features"]):
             logger.warning("%s", warning)
         metrics = scores(outputs, arrays["labels"], encoding) if not unscored else {}
-        if encoding.classes is None:
-            return Prediction(encoding.decoded(outputs), None, metrics, unscored=unscored)
-        odds = np.exp(outputs - outputs.max(axis=1, keepdims=True), dtype=np.float64)
-        recall = recalls(outputs, known, encoding.classes) if not unscored else {}
-        probabilities = odds / odds.sum(axis=1, keepdims=True)
+        probabilities, recall = None, {}
+        if encoding.classes is not None:
+            odds = np.exp(outputs - outputs.max(axis=1, keepdims=True), dtype=np.float64)
+            probabilities = odds / odds.sum(axis=1, keepdims=True)
+            recall = recalls(outputs, known, encoding.classes) if not unscored else {}
         return Prediction(encoding.decoded(outputs), probabilities, metrics, recall, unscored)
 
     def to_sklearn(self) -> Any:
@@ -178,24 +166,6 @@ class Model:
                     "use the same range (only uint8 images are divided by 255)"
                 )
 
-    def _read(self, samples: Any) -> tuple[str, Samples]:
-        """Return a name for error messages, and the samples."""
-        columns = self.encoding.columns
-        if isinstance(samples, str | PathLike):
-            source = load_references({"data": fspath(samples)})["data"]
-            return source, read_new_samples(source, self.encoding.label, columns)
-        if columns is not None and hasattr(samples, "columns"):
-            if hasattr(samples, "iloc") and not {*columns} <= {*samples.columns}:
-                samples = samples.rename(columns=lambda name: str(name).strip())  # as in a file
-            if missing := [name for name in columns if name not in samples.columns]:
-                raise data_error("samples", f"missing columns: {listed(missing)}", "missing")
-            table, samples = samples, np.asarray(samples[list(columns)])
-            if self.encoding.label in table.columns:
-                with suppress(ConfigError):  # some labels are missing
-                    labels = table[self.encoding.label]
-                    return "samples", Samples.checked("samples", samples, labels)
-        return "samples", Samples.unlabelled("samples", np.asarray(samples))
-
 
 @restoring_torch_threads()
 def load_model(directory: str | Path) -> Model:
@@ -214,7 +184,7 @@ def load_model(directory: str | Path) -> Model:
         parameters = np.load(directory / "model.npy", allow_pickle=False)
     table = read_toml(directory / "experiment.toml").get("problem", {})
     with error_context(f"{directory / 'experiment.toml'}: [problem]"):
-        kept = {key: value for key, value in table.items() if key not in {*_DATA_KEYS, *SCALE_KEYS}}
+        kept = {key: value for key, value in table.items() if key not in _DATA_KEYS}
         problem: Any = PROBLEMS.read(load_references(kept, directory))
         objective = problem.objective(evaluation_data(problem, encoding, {}, 1))
     if parameters.shape != (objective.dimension,):

@@ -30,17 +30,10 @@ class ClassCounts:
 
 def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
     """Count the training samples; None if the data has no class labels."""
-    train = data.train
-    if (
-        not {"labels", "sizes"} <= train.keys()
-        or train["labels"].ndim != 1
-        or not train.get("classes", 1)
-    ):
+    if not data.has_classes:
         return None
-    classes, codes = np.unique(train["labels"], return_inverse=True)
-    if classes.dtype.kind not in "iu" and classes.tolist() != [-1, 1]:
-        return None
-    sizes = train["sizes"].astype(np.intp)
+    classes, codes = np.unique(data.train["labels"], return_inverse=True)
+    sizes = data.train["sizes"].astype(np.intp)
     counts = np.zeros((len(sizes), len(classes)), np.intp)
     np.add.at(counts, (np.repeat(np.arange(len(sizes)), sizes), codes), 1)
     by_device = experiment.keeps_subsets

@@ -14,44 +14,33 @@ from comlad.datasets._device_data import (
     described_encoding,
     device_arrays,
     device_column_warnings,
+    disclosed_scales,
     evaluation_data,
     hold_out,
+    open_columns,
     read_device_samples,
     read_test_samples,
-)
-from comlad.datasets._disclosure import (
-    disclosed_scales,
-    open_columns,
     scale_warnings,
     with_common_scales,
     with_test_scales,
 )
-from comlad.datasets._encoding import REGRESSION_HINT, Encoding, Scales, normalized_label
-from comlad.datasets._plausibility import far_columns, look_like_regression
+from comlad.datasets._encoding import Encoding, Scales
+from comlad.datasets._plausibility import far_columns, regression_hint
 from comlad.datasets._sample_data import (
     SCALE_KEYS,
     SampleData,
     is_on_devices,
-    reading_test_set,
     states_samples_at_join,
     weights_by_samples,
 )
 from comlad.datasets._samples import Samples, data_error, listed
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
 from comlad.datasets._splits import dirichlet_split
-from comlad.datasets._tokens import (
-    IGNORED,
-    PADDING,
-    is_json_file,
-    read_records,
-    read_text,
-    read_tokens,
-)
+from comlad.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
 
 __all__ = [
     "IGNORED",
     "PADDING",
-    "REGRESSION_HINT",
     "SCALE_KEYS",
     "Arrays",
     "Data",
@@ -72,18 +61,15 @@ __all__ = [
     "is_json_file",
     "is_on_devices",
     "listed",
-    "look_like_regression",
-    "normalized_label",
     "open_columns",
     "read_arrays",
     "read_device_samples",
+    "read_lines",
     "read_new_samples",
-    "read_records",
     "read_samples",
     "read_test_samples",
-    "read_text",
     "read_tokens",
-    "reading_test_set",
+    "regression_hint",
     "sample_data",
     "scale_warnings",
     "select_subsets",

@@ -2,9 +2,8 @@
 
 import gzip
 import re
-import zlib
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from io import BufferedIOBase, BufferedReader
 from math import isfinite, prod
@@ -14,7 +13,7 @@ from zipfile import is_zipfile
 
 import numpy as np
 
-from comlad.datasets._samples import Array, Samples, check_data, data_error
+from comlad.datasets._samples import Array, Samples, as_data_error, check_data, data_error
 from comlad.errors import ConfigError
 
 _NPZ_NAMES = ("features", "labels", "owners", "test_features", "test_labels")
@@ -63,15 +62,6 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
         raise data_error(source, f"{name} cannot be read ({error}){hint}", "unreadable") from error
 
 
-def has_idx_files(path: Path) -> bool:
-    """Return True if the path is DIRECTORY/NAME and the directory has an IDX dataset NAME."""
-    return any(name and name == path.name for name, _ in _idx_files(path.parent))
-
-
-def is_idx_file(path: Path) -> bool:
-    return path.is_file() and _IDX_NAME.fullmatch(path.name) is not None
-
-
 def read_idx_directory(source: str) -> Samples:
     """Read the training images and labels of a directory, and its test set if it has one.
 
@@ -79,12 +69,11 @@ def read_idx_directory(source: str) -> Samples:
         source: The directory. If it contains several datasets, as EMNIST does, append the prefix
             of one: "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
     """
-    path = Path(source)
-    files = _idx_files(path if path.is_dir() else path.parent)
-    names = sorted({name for name, _ in files}) if path.is_dir() else [path.name]
+    files = idx_files(path := Path(source))
+    names = sorted({name for name, _ in files})
     choices = ", ".join(str(path / name) for name in names if name)
     check_data(len(names) < 2, source, f"the directory has several datasets; choose from {choices}")
-    found = {key: file for (name, key), file in files.items() if name in names}
+    found = {content: file for (_, content), file in files.items()}
     prefix = f"{names[0]}-" if any(names) else ""
     for kind, dimensions in (("images", 3), ("labels", 1)):
         problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
@@ -96,31 +85,29 @@ def read_idx_directory(source: str) -> Samples:
     return Samples.checked(source, images, labels, test=test)
 
 
-def _idx_files(directory: Path) -> dict[tuple[str, str], Path]:
-    """The IDX files of a directory, by dataset name and content, such as "train images"."""
-    files = {}
-    if directory.is_dir():
-        for path in sorted(directory.iterdir(), reverse=True):  # a plain file overrides its .gz
-            if match := _IDX_NAME.fullmatch(path.name):
-                part = "train" if match["part"] == "train" else "test"
-                files[match["set"] or "", f"{part} {match['array']}"] = path
+def idx_files(source: Path) -> dict[tuple[str, str], Path]:
+    """The IDX files of DIRECTORY or DIRECTORY/NAME, by dataset and content ("train images")."""
+    files, directory = {}, source if source.is_dir() else source.parent
+    # In this order, a plain file overrides its .gz.
+    for path in sorted(directory.iterdir(), reverse=True) if directory.is_dir() else ():
+        match = _IDX_NAME.fullmatch(path.name)
+        if match and (directory is source or match["set"] == source.name):
+            part = "train" if match["part"] == "train" else "test"
+            files[match["set"] or "", f"{part} {match['array']}"] = path
     return files
 
 
 def _read_idx(path: Path) -> Array:
-    try:
-        with path.open("rb") as file:
-            content = _decompressed(file).read()
-    except (OSError, EOFError, zlib.error) as error:
-        raise data_error(str(path), f"cannot be read ({error})", "unreadable") from error
-    if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _IDX_TYPES:
-        raise data_error(str(path), "the file is not in the IDX format", "unreadable")
+    with as_data_error(str(path), "cannot be read"), path.open("rb") as file:
+        content = _decompressed(file).read()
+    is_idx = len(content) >= 4 and content[:2] == b"\0\0" and content[2] in _IDX_TYPES
+    check_data(is_idx, str(path), "the file is not in the IDX format", "unreadable")
     start = 4 + 4 * content[3]
     shape = tuple(np.frombuffer(content[4:start], ">u4").tolist()) if len(content) >= start else ()
     dtype = np.dtype(_IDX_TYPES[content[2]])
-    if len(content) != start + prod(shape) * dtype.itemsize:
-        problem = f"the file has {len(content):,} bytes, which does not match its header"
-        raise data_error(str(path), problem, "unreadable")
+    size = prod(shape) * dtype.itemsize
+    problem = f"the file has {len(content):,} bytes, which does not match its header"
+    check_data(len(content) - start == size, str(path), problem, "unreadable")
     return np.frombuffer(content, dtype, offset=start).reshape(shape)
 
 
@@ -130,16 +117,8 @@ def read_libsvm(source: str) -> Samples:
     Each line is a sample, `label index:value index:value …`, with indices ascending from 1.
     scikit-learn's reader is not used because it does not report which line is malformed.
     """
-    try:
-        with open(source, "rb") as file:
-            features, labels = _parse_libsvm(source, _decompressed(file))
-    except (OSError, EOFError, zlib.error, ValueError) as error:  # ValueError: NUL in the path
-        problem = f"cannot be read as a plain or gzipped LIBSVM file ({error})"
-        raise data_error(source, problem, "unreadable") from error
-    return replace(Samples.checked(source, features, labels), omits_zeros=True)
-
-
-def _parse_libsvm(source: str, lines: Iterable[bytes]) -> tuple[Array, Array]:
+    is_idx = _IDX_NAME.fullmatch(Path(source).name)
+    check_data(not is_idx, source, "this is a single IDX file; use its directory")
     labels, counts, columns, values = array("d"), array("q"), array("q"), array("d")
 
     def malformed(token: bytes, expected: str) -> ConfigError:
@@ -150,23 +129,25 @@ def _parse_libsvm(source: str, lines: Iterable[bytes]) -> tuple[Array, Array]:
             problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
         return data_error(source, problem, "unreadable")
 
-    for number, line in enumerate(lines, start=1):  # noqa: B007 (`malformed` reads it)
-        if not (tokens := line.partition(b"#")[0].split()):
-            continue
-        if (label := _finite_number(tokens[0])) is None:
-            raise malformed(tokens[0], "a numeric label")
-        previous = 0
-        for token in tokens[1:]:
-            index, _, text = token.partition(b":")
-            if not index.isdigit() or (value := _finite_number(text)) is None:
-                raise malformed(token, "index:value, with an integer index and a finite value")
-            if len(index) > 9 or int(index) <= previous:
-                raise malformed(token, f"an index above {previous} and below 10^9")
-            previous = int(index)
-            columns.append(previous - 1)
-            values.append(value)
-        labels.append(label)
-        counts.append(len(tokens) - 1)
+    problem = "cannot be read as a plain or gzipped LIBSVM file"
+    with as_data_error(source, problem), open(source, "rb") as file:
+        for number, line in enumerate(_decompressed(file), 1):  # noqa: B007 (see `malformed`)
+            if not (tokens := line.partition(b"#")[0].split()):
+                continue
+            if not isfinite(label := _number(tokens[0])):
+                raise malformed(tokens[0], "a numeric label")
+            previous = 0
+            for token in tokens[1:]:
+                index, _, text = token.partition(b":")
+                if not index.isdigit() or not isfinite(value := _number(text)):
+                    raise malformed(token, "index:value, with an integer index and a finite value")
+                if len(index) > 9 or int(index) <= previous:
+                    raise malformed(token, f"an index above {previous} and below 10^9")
+                previous = int(index)
+                columns.append(previous - 1)
+                values.append(value)
+            labels.append(label)
+            counts.append(len(tokens) - 1)
     check_data(len(labels) > 0, source, "the file contains no samples", "missing")
     check_data(len(columns) > 0, source, "the samples have no features", "missing")
     height, width = len(labels), int(np.max(columns)) + 1
@@ -175,15 +156,14 @@ def _parse_libsvm(source: str, lines: Iterable[bytes]) -> tuple[Array, Array]:
     check_data(size <= _MAX_GIB, source, f"{problem}; the limit is {_MAX_GIB} GiB")
     features = np.zeros((height, width))
     features[np.repeat(np.arange(height), counts), np.asarray(columns)] = np.asarray(values)
-    return features, np.array(labels)
+    return replace(Samples.checked(source, features, np.array(labels)), omits_zeros=True)
 
 
-def _finite_number(token: bytes) -> float | None:
+def _number(token: bytes) -> float:
     try:
-        number = float(token)
+        return float(token.replace(b"_", b"?"))  # float() would read 70_80 as 7080
     except ValueError:
-        return None
-    return number if isfinite(number) and b"_" not in token else None
+        return np.nan
 
 
 def _decompressed(file: BufferedReader) -> BufferedIOBase:

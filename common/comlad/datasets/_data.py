@@ -44,6 +44,12 @@ class Data:
     encoding: Encoding | None = None
     warnings: tuple[str, ...] = ()
 
+    @property
+    def has_classes(self) -> bool:
+        """True if the training samples are grouped into subsets and have class labels."""
+        is_split = "sizes" in self.train and bool(np.any(self.train.get("classes", 1)))
+        return is_split and _are_classes(self.train.get("labels"))
+
 
 def with_copies(data: Data, subsets: Collection[int], rng: Generator) -> Data:
     """Insert subsets of average size at these indices, each drawn from all training samples."""
@@ -99,10 +105,7 @@ def sample_data(data: Data, count: int, rng: Generator) -> Data:
 def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.float64]) -> Arrays:
     """Keep only the samples of some subsets, without changing their functions f_k.
 
-    Args:
-        train: Training data with `features`. Without `sizes`, each subset has one sample.
-        subsets: The subsets to keep; the others get size 0.
-        scales: s_k for all subsets, shape (N,).
+    `scales` has s_k for all N subsets. If `train` has no `sizes`, each subset has one sample.
     """
     sizes = train.get("sizes", np.ones(len(scales), np.int64)).astype(np.int64)
     kept = np.zeros(len(sizes), bool)
@@ -149,7 +152,7 @@ def describe_data(data: Data, holders: str = "") -> str | None:
     train = without_copies(data).train
     labels, sizes = train["labels"], train["sizes"].astype(np.intp)
     text, each = _count(len(labels), "sample"), _range(sizes, "sample")
-    if _are_classes(labels) and np.any(train.get("classes", 1)):
+    if data.has_classes:
         codes = np.unique(labels, return_inverse=True)[1]
         classes = int(codes.max()) + 1
         text += f" of {_count(classes, 'class')}"

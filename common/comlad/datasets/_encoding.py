@@ -11,15 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from comlad.datasets._samples import (
-    BOOLEANS,
-    Array,
-    Samples,
-    check_data,
-    data_error,
-    is_number,
-    listed,
-)
+from comlad.datasets._samples import Array, Samples, check_data, data_error, is_number, listed
 
 REGRESSION_HINT = 'for a regression, use kind = "ridge-regression", or "torch" with loss = "mse"'
 # The dtypes that cannot be sent to a device, and their replacements.
@@ -91,7 +83,7 @@ class Encoding:
     def class_values(self) -> Array:
         """The classes with the type that pandas would infer: booleans, integers or strings."""
         names = np.array(self.classes or (), np.str_)
-        if sorted(name.lower() for name in names) == sorted(BOOLEANS):
+        if sorted(name.lower() for name in names) == ["false", "true"]:
             return np.array([name.lower() == "true" for name in names])
         with suppress(ValueError, OverflowError):
             if ((numbers := names.astype(np.int64)).astype(np.str_) == names).all():
@@ -124,25 +116,16 @@ class Encoding:
         if samples.labels.ndim > 1 or (self._keeps(samples.labels) and samples.is_empty is None):
             samples = self.arranged(source, samples)  # depends only on shapes and dtypes
             return replace(samples, is_empty=np.zeros(len(features), bool))
-        found, inverse = np.unique(samples.labels, return_inverse=True)
         if self.classes is None:
-            values = [float(label) if is_number(str(label)) else np.nan for label in found.tolist()]
+            texts = map(str, samples.labels.tolist())
+            labels = np.array([float(text) if is_number(text) else np.nan for text in texts])
         else:
-            codes = {normalized_label(name): code for code, name in enumerate(self.classes)}
-            values = [codes.get(normalized_label(_name(x)), np.nan) for x in found.tolist()]
-        labels = np.array(values)[inverse]
-        is_empty = ~np.isfinite(labels)
+            labels = self.class_indices(samples.labels)
+        is_empty = labels < 0 if self.classes else ~np.isfinite(labels)
         if samples.is_empty is not None:
             is_empty |= samples.is_empty
-        labels = np.where(is_empty, 0, labels).astype(np.int64 if self.classes else np.float64)
+        labels = np.where(is_empty, 0, labels)
         return replace(samples, features=features, labels=labels, is_empty=is_empty)
-
-    def scaled(self, features: Array, labels: Array) -> dict[str, Array]:
-        """Standardize arranged samples."""
-        return {
-            "features": self.scales.standardized(features) if self.scales else features,
-            "labels": self.label_scale.standardized(labels) if self.label_scale else labels,
-        }
 
     def decoded(self, outputs: Array) -> Array:
         """Convert model outputs, shape (m, K) or (m, 1) in a regression, to predicted labels."""
@@ -188,20 +171,22 @@ class Encoding:
                 problem = f"sample {first + 1} has the label {str(labels[first])!r}"
                 raise data_error(source, f"{problem}, but a regression needs numbers", "wrong-type")
             return labels.astype(np.float64)
-        exact = {name: code for code, name in enumerate(self.classes)}
-        by_value = {normalized_label(name): code for name, code in exact.items()}
+        if (indices := self.class_indices(labels)).min() < 0:
+            name = _name(labels[indices.argmin()].item())
+            every = listed([f'"{each}"' for each in (*self.classes, name)])
+            problem = f"sample {indices.argmin() + 1} has the unknown label {name!r}"
+            fix = f"to allow it, set [problem] classes = [{every}]"
+            raise data_error(source, f"{problem}; {fix}", "unknown-name")
+        return indices
+
+    def class_indices(self, labels: Array) -> Array:
+        """The index of each label's class, or −1 if the label is unknown."""
+        exact = {name: index for index, name in enumerate(self.classes or ())}
+        by_value = {normalized_label(name): index for name, index in exact.items()}
         found, inverse = np.unique(labels, return_inverse=True)
-        codes = []
-        for label in found.tolist():
-            name = _name(label)
-            codes.append(exact.get(name, by_value.get(normalized_label(name))))
-            if codes[-1] is None:
-                sample = int((labels == label).argmax()) + 1
-                every = listed([f'"{each}"' for each in (*self.classes, name)])
-                problem = f"sample {sample} has the unknown label {name!r}"
-                fix = f"to allow it, set [problem] classes = [{every}]"
-                raise data_error(source, f"{problem}; {fix}", "unknown-name")
-        return np.array(codes, np.int64)[inverse]
+        names = map(_name, found.tolist())
+        indices = [exact.get(name, by_value.get(normalized_label(name), -1)) for name in names]
+        return np.array(indices, np.int64)[inverse]
 
     def _keeps(self, labels: Array) -> bool:
         return self.raw_labels and self.classes is None and labels.dtype.kind != "U"
@@ -216,17 +201,12 @@ def class_names(source: str, labels: Array) -> tuple[str, ...]:
     return tuple(map(_name, found.tolist()))
 
 
-def balanced_weights(counts: Array) -> Array:
-    """Class weights that are inversely proportional to the counts; 1 for an empty class."""
-    return np.asarray(counts.mean() / np.where(counts > 0, counts, counts.mean()))
-
-
 def normalized_label(label: object) -> str:
     """Normalize a label, so that 1, 1.0 and "1" are equal, as are pandas' True and R's TRUE."""
     try:
         number = float(str(label))
     except ValueError:
-        return str(label).title() if str(label).lower() in BOOLEANS else str(label)
+        return str(label).title() if str(label).lower() in ("false", "true") else str(label)
     return _name(number) if abs(number) < 2**53 and "_" not in str(label) else str(label)
 
 

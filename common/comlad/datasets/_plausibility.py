@@ -5,7 +5,7 @@ from collections import defaultdict
 import numpy as np
 
 from comlad.datasets._encoding import REGRESSION_HINT, Encoding
-from comlad.datasets._samples import Array, Samples, listed
+from comlad.datasets._samples import Array, Samples, listed, names_where
 
 # The distance from the mean, in standard deviations, at which a value or an average is suspicious.
 FAR, _FAR_ON_AVERAGE = 20, 4
@@ -54,9 +54,10 @@ def far_columns(encoding: Encoding, features: Array) -> str:
     return names_where(encoding.feature_names, is_far)
 
 
-def look_like_regression(classes: tuple[str, ...]) -> bool:
-    """Return True if the class labels look like regression targets."""
-    return len(classes) > _MANY_CLASSES and all(name.lstrip("-").isdecimal() for name in classes)
+def regression_hint(classes: tuple[str, ...]) -> str:
+    """The advice to use a regression if the class labels look like its targets, or nothing."""
+    are_integers = all(name.lstrip("-").isdecimal() for name in classes)
+    return REGRESSION_HINT if are_integers and len(classes) > _MANY_CLASSES else ""
 
 
 def class_warnings(encoding: Encoding) -> tuple[str, ...]:
@@ -70,14 +71,9 @@ def class_warnings(encoding: Encoding) -> tuple[str, ...]:
         for names in spellings.values()
         if len(names) > 1
     ]
-    if len(encoding.shape) == 1 and look_like_regression(classes):
+    if len(encoding.shape) == 1 and (hint := regression_hint(classes)):
         warnings.append(
             f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
-            f"treated as a class; {REGRESSION_HINT}; otherwise set classes to confirm"
+            f"treated as a class; {hint}; otherwise set classes to confirm"
         )
     return tuple(warnings)
-
-
-def names_where(names: tuple[str, ...], applies: Array) -> str:
-    """List the names that a boolean mask selects."""
-    return listed([names[i] for i in np.flatnonzero(applies)])

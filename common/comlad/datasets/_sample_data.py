@@ -1,7 +1,5 @@
 """The settings that all problems with samples share: the data source and how it is split."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from math import prod
 from pathlib import PurePath
@@ -11,15 +9,9 @@ import numpy as np
 
 from comlad.config import NonNegativeInt, PositiveFloat, Probability, Validated, require
 from comlad.datasets._data import Arrays, Data
-from comlad.datasets._encoding import (
-    Encoding,
-    Scales,
-    balanced_weights,
-    class_names,
-    normalized_label,
-)
+from comlad.datasets._encoding import Encoding, Scales, class_names, normalized_label
 from comlad.datasets._plausibility import class_warnings, column_warnings
-from comlad.datasets._samples import Array, Samples, listed
+from comlad.datasets._samples import Array, Samples, listed, reading_test_set
 from comlad.datasets._sources import NAMED, read_samples
 from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
@@ -204,11 +196,8 @@ class SampleData(Validated):
         """True if only honest devices get a share of the data, provided that tasks are fixed."""
         if self.split_among is not None:
             return self.split_among == "honest"
-        return self.data != DEVICES and self._split_kind != "owner" and self.sizes is None
-
-    @property
-    def _split_kind(self) -> SplitKind | None:
-        return self.split or (None if self.owner is None else "owner")
+        is_by_owner = self.split == "owner" if self.split else self.owner is not None
+        return self.data != DEVICES and not is_by_owner and self.sizes is None
 
     def resolve_paths(self, directory: PurePath) -> Self:
         """Resolve the paths in `data` and `test` against `directory`."""
@@ -218,7 +207,11 @@ class SampleData(Validated):
 
     def load(self, subsets: int, seed: int) -> Data:
         """Read the samples, split them into subsets, and encode them."""
-        samples = self.read_subsets(subsets)
+        samples = self.read(subsets)
+        if self.test is not None:  # of a language model
+            with reading_test_set():
+                test = self.read_source(self.test)
+            samples = replace(samples, test=(test.features, test.labels))
         labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
         classes = self.class_labels or self.classes_of(self.data, labels)
         shape, is_raw = samples.features.shape[1:], self.has_raw_labels()
@@ -229,10 +222,8 @@ class SampleData(Validated):
             encoding = replace(encoding, scales=Scales.of(data.train["features"]))
         if self.standardizes_labels():
             encoding = replace(encoding, label_scale=Scales.of(data.train["labels"]))
-        train, held_out = (
-            self.encoded(encoding, part["features"], part["labels"])
-            for part in (data.train, data.held_out)
-        )
+        train = self.encoded(encoding, data.train["features"], data.train["labels"])
+        held_out = self.encoded(encoding, data.held_out["features"], data.held_out["labels"])
         train = {**data.train, **train, **self.class_arrays(encoding)}
         sizes = train["sizes"].astype(np.intp)
         if self.weights != "scaled":
@@ -248,7 +239,9 @@ class SampleData(Validated):
 
     def encoded(self, encoding: Encoding, features: Array, labels: Array) -> Arrays:
         """Convert arranged samples to the arrays that the objective uses."""
-        return self.preprocessed(encoding.scaled(features, labels))
+        features = encoding.scales.standardized(features) if encoding.scales else features
+        labels = encoding.label_scale.standardized(labels) if encoding.label_scale else labels
+        return self.preprocessed({"features": features, "labels": labels})
 
     def class_arrays(self, encoding: Encoding) -> Arrays:
         """The training arrays `classes` and `class_weights`, if they apply."""
@@ -282,15 +275,14 @@ class SampleData(Validated):
         return False
 
     def accepts_real_labels(self) -> bool:
-        """Return True if labels may be real numbers."""
         return self.is_regression() or self.has_raw_labels()
 
     def has_raw_labels(self) -> bool:
         """Return True if numeric labels are used as they are, unless the key `classes` is set."""
         return False
 
-    def read(self) -> Samples:
-        """Read `data`, with its original labels."""
+    def read(self, subsets: int) -> Samples:
+        """Read the samples of `data`, with their original labels, for this many subsets."""
         return self.read_source(self.data)
 
     def read_source(self, source: str) -> Samples:
@@ -302,10 +294,6 @@ class SampleData(Validated):
         if is_table_file(source) and type(self).read_source is SampleData.read_source:
             return read_private_table(source, self.label)
         return self.read_source(source)
-
-    def read_subsets(self, subsets: int) -> Samples:
-        """Read the samples that will be split into this many subsets."""
-        return self.read()
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
         """One encoded placeholder sample, for a process that has no data."""
@@ -321,18 +309,10 @@ class SampleData(Validated):
         # Tables default to IID, because their classes are often too imbalanced for a label split.
         are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
-        split = self._split_kind or ("label" if are_image_classes else "iid")
+        default: SplitKind = "label" if are_image_classes else "iid"
+        split = self.split or (default if self.owner is None else "owner")
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
-        return split_samples(
-            samples,
-            subsets,
-            rng,
-            split=split,
-            alpha=self.alpha,
-            similarity=self.similarity,
-            held_out=self.held_out_fraction,
-            sizes=self.sizes,
-        )
+        return split_samples(samples, subsets, rng, split, self)
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:
@@ -348,14 +328,9 @@ def states_samples_at_join(problem: object) -> bool:
     return isinstance(problem, SampleData) and weights_by_samples(problem)
 
 
-@contextmanager
-def reading_test_set() -> Iterator[None]:
-    """Attribute errors in a data source to the key `test` instead of `data`."""
-    try:
-        yield
-    except ConfigError as error:
-        key = "test" if error.key == "data" else error.key
-        raise ConfigError(f"test: {error}", key=key, code=error.code) from error
+def balanced_weights(counts: Array) -> Array:
+    """Class weights that are inversely proportional to the counts; 1 for an empty class."""
+    return np.asarray(counts.mean() / np.where(counts > 0, counts, counts.mean()))
 
 
 def _conflict(key: str, reason: str) -> ConfigError:

@@ -1,6 +1,7 @@
 """Samples as read from a data source, before they are split into subsets."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from numbers import Real
 from typing import Any
@@ -16,8 +17,6 @@ Array = NDArray[Any]
 MISSING_VALUES = frozenset(
     {"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "?"}
 )
-BOOLEANS = {"true": 1.0, "false": 0.0}
-
 _SHOWN = 10  # the maximum number of names in a message
 
 
@@ -48,17 +47,10 @@ class Samples:
 
     @classmethod
     def checked(
-        cls,
-        source: str,
-        features: Any,
-        labels: Any,
-        *,
-        owners: Any = None,
-        test: Any = None,
-        columns: tuple[str, ...] | None = None,
+        cls, source: str, features: Any, labels: Any, *, owners: Any = None, test: Any = None
     ) -> "Samples":
         """Validate array-like objects and convert them to the types listed above."""
-        columns = columns or _column_names(features)
+        columns = _column_names(features)
         features, labels = _checked_pair(source, features, labels, "")
         if owners is not None:
             owners = np.asarray(owners)
@@ -77,10 +69,8 @@ class Samples:
         return cls(features, labels, owners, test, columns)
 
     @classmethod
-    def unlabelled(
-        cls, source: str, features: Array, columns: tuple[str, ...] | None = None
-    ) -> "Samples":
-        samples = cls.checked(source, features, np.zeros(features.shape[:1]), columns=columns)
+    def unlabelled(cls, source: str, features: Array) -> "Samples":
+        samples = cls.checked(source, features, np.zeros(features.shape[:1]))
         return replace(samples, has_labels=False)
 
     def test_set(self) -> "Samples":
@@ -100,10 +90,36 @@ def check_data(valid: bool, source: str, problem: str, code: ErrorCode = "invali
         raise data_error(source, problem, code)
 
 
+@contextmanager
+def as_data_error(source: str, problem: str, code: ErrorCode = "unreadable") -> Iterator[None]:
+    """Turn the many exception types of parsers into a `data_error` that quotes them."""
+    try:
+        yield
+    except (ConfigError, MemoryError):
+        raise
+    except Exception as error:
+        raise data_error(source, f"{problem} ({error})", code) from error
+
+
+@contextmanager
+def reading_test_set() -> Iterator[None]:
+    """Attribute errors in a data source to the key `test` instead of `data`."""
+    try:
+        yield
+    except ConfigError as error:
+        key = "test" if error.key == "data" else error.key
+        raise ConfigError(f"test: {error}", key=key, code=error.code) from error
+
+
 def listed(names: Sequence[str]) -> str:
     """Join names for a message, abbreviating a long list."""
     more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
     return ", ".join(names[:_SHOWN]) + more
+
+
+def names_where(names: tuple[str, ...], applies: Array) -> str:
+    """List the names that a boolean mask selects."""
+    return listed([names[i] for i in np.flatnonzero(applies)])
 
 
 def is_number(text: str) -> bool:
@@ -138,11 +154,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple
     x, y = f"{prefix}features", f"{prefix}labels"
     problem = f"{x} is a sparse matrix; convert it with .toarray()"
     check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
-    try:
+    with as_data_error(source, f"{x} and {y} cannot be converted to numpy arrays", "wrong-type"):
         features, labels = _typed(features), _typed(labels)
-    except Exception as error:  # for example PyTorch's RuntimeError
-        problem = f"{x} and {y} cannot be converted to numpy arrays ({error})"
-        raise data_error(source, problem, "wrong-type") from error
     check_data(features.dtype.kind in "biuf", source, f"{x} must be numbers", "wrong-type")
     if not (finite := np.isfinite(features)).all():
         first = np.argwhere(~finite)[0].tolist()

@@ -1,21 +1,20 @@
 """Read tables with named columns: .csv, .tsv and .parquet files."""
 
 import csv
-import math
 from array import array
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 
 from comlad.datasets._samples import (
-    BOOLEANS,
     MISSING_VALUES,
     Array,
     Samples,
+    as_data_error,
     check_data,
     data_error,
     is_number,
@@ -23,6 +22,7 @@ from comlad.datasets._samples import (
 )
 from comlad.errors import ConfigError
 
+_BOOLEANS = {"true": 1.0, "false": 0.0}
 _DELIMITERS = {".csv": (",", "commas"), ".tsv": ("\t", "tabs")}
 # The headers of an index column that pandas or R wrote by accident.
 _INDEX_HEADERS = ("", "Unnamed: 0")
@@ -49,14 +49,14 @@ def read_table(
         problem = f"{table.place(i)} has {features[i, j]} in column {names[j]!r}"
         raise data_error(source, f"{problem}; features must be finite", "not-finite")
     if columns is not None and not MISSING_VALUES.isdisjoint(texts.get(label, [""])):
-        return Samples.unlabelled(source, features, names)
+        return replace(Samples.unlabelled(source, features), columns=names)
     for name, values in texts.items():
         if not MISSING_VALUES.isdisjoint(values):  # otherwise "NA" would become a class
             i = next(i for i, text in enumerate(values) if text in MISSING_VALUES)
             raise table.missing_error(table.place(i), name)
     owners = None if owner is None else _parse_labels(texts[owner])
     labels = _parse_labels(texts[label])
-    return Samples.checked(source, features, labels, owners=owners, columns=names)
+    return replace(Samples.checked(source, features, labels, owners=owners), columns=names)
 
 
 def read_private_table(source: str, label: str) -> Samples:
@@ -89,15 +89,13 @@ class _Table:
     owner: str | None = None
     columns: Sequence[str] | None = None
     is_lenient: bool = False
-    texts: dict[str, list[str]] = field(init=False)
 
     def __post_init__(self) -> None:
+        self.texts: dict[str, list[str]] = {}
         self._suffix = suffix = PurePath(self.source).suffix.lower()
-        try:
+        encoding = "" if suffix == ".parquet" else " in UTF-8"
+        with as_data_error(self.source, f"cannot be read as a {suffix} file{encoding}"):
             self.features = self._read_parquet() if suffix == ".parquet" else self._read_delimited()
-        except (OSError, UnicodeDecodeError) as error:
-            problem = f"cannot be read as a {suffix} file in UTF-8 ({error})"
-            raise data_error(self.source, problem, "unreadable") from error
         check_data(len(self.features) > 0, self.source, "the table has no rows", "missing")
         for name, values in self.texts.items():
             if "\n" in "".join(values):
@@ -144,63 +142,58 @@ class _Table:
     def _read_parquet(self) -> Array:
         """Read one column at a time; all but numeric and boolean ones are parsed as in a .csv."""
         try:
-            from pyarrow import ArrowException, parquet, types
+            from pyarrow import parquet, types
         except ImportError as error:
             problem = "Parquet files require pyarrow; run pip install pyarrow"
             raise data_error(self.source, problem, "not-installed") from error
         numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
-        try:
-            with parquet.ParquetFile(self.source) as file:
-                # pandas stores the index of a shuffled or filtered table as an extra column.
-                index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
-                self._select([name for name in file.schema_arrow.names if name not in index])
-                features = np.empty((rows := file.metadata.num_rows, len(self.names)))
-                for j, name in enumerate(self.names):
-                    column = file.read([name], use_threads=False)[name]
-                    if rows and not column.null_count and any(f(column.type) for f in numeric):
-                        # Not to_numpy(), which imports pandas.
-                        values = column.cast("float64", safe=False).combine_chunks()
-                        features[:, j] = np.frombuffer(values.buffers()[1], count=rows)
-                    else:
-                        cells = enumerate(_as_text(column), 1)
-                        features[:, j] = [self._parse(text, f"row {i}", name) for i, text in cells]
-                self.texts = {name: _as_text(file.read([name])[name]) for name in self.texts}
-        except (OSError, ArrowException) as error:
-            problem = f"cannot be read as a .parquet file ({error})"
-            raise data_error(self.source, problem, "unreadable") from error
+        with parquet.ParquetFile(self.source) as file:
+            # pandas stores the index of a shuffled or filtered table as an extra column.
+            index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
+            self._select([name for name in file.schema_arrow.names if name not in index])
+            features = np.empty((rows := file.metadata.num_rows, len(self.names)))
+            for j, name in enumerate(self.names):
+                column = file.read([name], use_threads=False)[name]
+                if rows and not column.null_count and any(f(column.type) for f in numeric):
+                    # Not to_numpy(), which imports pandas.
+                    values = column.cast("float64", safe=False).combine_chunks()
+                    features[:, j] = np.frombuffer(values.buffers()[1], count=rows)
+                else:
+                    cells = enumerate(_as_text(column), 1)
+                    features[:, j] = [self._parse(text, f"row {i}", name) for i, text in cells]
+            self.texts = {name: _as_text(file.read([name])[name]) for name in self.texts}
         return features
 
     def _select(self, header: list[str]) -> None:
         """Check the header, and set `names` and the keys of `texts`."""
-        counts, texts = Counter(header), dict[str, list[str]]()
+        counts = Counter(header)
         for number, name in enumerate(header if self.columns is None else (), 1):
             if name in _INDEX_HEADERS:  # a row number can leak the label
                 fix = "name or remove it (pandas: index=False; R: row.names = FALSE)"
                 raise data_error(self.source, f"column {number} has no name; {fix}")
         for key, wanted in (("label", self.label), ("owner", self.owner)):
             if wanted is not None and wanted in counts:
-                texts[wanted] = []
+                self.texts[wanted] = []
             elif wanted is not None and self.columns is None:
                 message = f"{self.source}: no column is named {wanted!r}; set {key} to one of "
                 raise ConfigError(message + listed(header), key=key, code="unknown-name")
-        names = tuple(self.columns or (name for name in header if name not in texts))
+        self.names = names = tuple(self.columns or (x for x in header if x not in self.texts))
         if missing := [name for name in names if name not in counts]:
             problem = f"missing columns: {listed(missing)}; the model expects {listed(names)}"
             raise data_error(self.source, problem, "missing")
-        for name in (*names, *texts):
+        for name in (*names, *self.texts):
             check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")
-        self.names, self.texts = names, texts
 
     def _parse(self, text: str, place: str, column: str) -> float:
         """Parse a feature value, which is a number or a boolean."""
         if is_number(text):
             return float(text)
-        if (word := text.strip()).lower() in BOOLEANS:
-            return BOOLEANS[word.lower()]
+        if (word := text.strip()).lower() in _BOOLEANS:
+            return _BOOLEANS[word.lower()]
         if "\n" in word:
             raise self._multiline_error(place, column)
         if self.is_lenient:
-            return math.nan
+            return np.nan
         if word in MISSING_VALUES:
             raise self.missing_error(place, column)
         problem = f"{place} has the text {text!r} in column {column!r}; {_ENCODE_CATEGORIES}"

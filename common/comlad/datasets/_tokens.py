@@ -10,6 +10,7 @@ completion are joined without a template, and only the completion is predicted.
 
 import json
 import logging
+import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from os.path import commonprefix
@@ -19,7 +20,7 @@ import numpy as np
 
 from comlad.config import is_reference
 from comlad.datasets._array_files import read_arrays
-from comlad.datasets._samples import Array, Samples, check_data, data_error, listed
+from comlad.datasets._samples import Array, Samples, as_data_error, check_data, data_error, listed
 from comlad.datasets._sources import call_function
 from comlad.datasets._table_files import is_table_file
 
@@ -29,7 +30,8 @@ PADDING, IGNORED = -1, -100
 _NAMES = ("input_ids", "attention_mask", "labels")
 # The number of characters to tokenize at once; a tokenizer needs far more memory than its input.
 _PIECE = 2**20
-logger = logging.getLogger(__name__)
+_NOT_SPACE = re.compile(r"\S")
+_warn_once = lru_cache(16)(logging.getLogger(__name__).warning)
 
 # The required and the optional keys of each form. Any other key is ignored with a warning.
 _FORMS = (
@@ -55,7 +57,7 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
     elif is_json_file(source):
         ids, labels = _from_records(source, length, load_tokenizer())
     else:
-        pieces, tokenizer = read_text(source), load_tokenizer()
+        pieces, tokenizer = _read_text(source), load_tokenizer()
         first, last = _special_tokens(tokenizer)
         tokenize = partial(tokenizer, add_special_tokens=False, verbose=False)
         tokens = [np.array(tokenize(text)["input_ids"], np.int64) for text in pieces]
@@ -65,15 +67,20 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
     return Samples(ids[is_kept], labels[is_kept])
 
 
-def read_text(source: str) -> list[str]:
+def read_lines(source: str) -> list[str]:
+    """Read the lines of a text file, or the records of a JSON file as one line each."""
+    if is_json_file(source):
+        return [f"{json.dumps(record)}\n" for record in _read_records(source)]
+    return "".join(_read_text(source)).splitlines(keepends=True)
+
+
+def _read_text(source: str) -> list[str]:
     """Read a text file in chunks of whole lines."""
     problem = "tables are not supported; use text, .jsonl, an .npz file or FILE.py:FUNCTION"
     check_data(not is_table_file(source), source, problem)
-    try:
-        with open(source, encoding="utf-8-sig") as file:
-            pieces = list(iter(lambda: "".join(file.readlines(_PIECE)), ""))
-    except (OSError, UnicodeDecodeError) as error:
-        raise data_error(source, f"cannot be read as UTF-8 text ({error})", "unreadable") from error
+    problem = "cannot be read as UTF-8 text"
+    with as_data_error(source, problem), open(source, encoding="utf-8-sig") as file:
+        pieces = list(iter(lambda: "".join(file.readlines(_PIECE)), ""))
     check_data(bool(pieces), source, "the file is empty", "missing")
     return pieces
 
@@ -87,9 +94,8 @@ def _cut(tokens: Array, first: Sequence[int], length: int) -> tuple[Array, Array
 
 
 def _from_records(source: str, length: int, tokenizer: Any) -> tuple[Array, Array]:
-    records = read_records(source, "".join(read_text(source)))
     first, parts, longest = _special_tokens(tokenizer)[0], [], 0
-    for number, record in enumerate(records, 1):
+    for number, record in enumerate(_read_records(source), 1):
         ids, is_target = _encode_record(f"{source}, record {number}", record, tokenizer)
         if is_target is None:
             parts.append(_cut(ids, first, length))
@@ -121,11 +127,9 @@ def _checked_arrays(source: str) -> tuple[Array, Array, Array]:
     """Return the token ids, attention mask and labels as int64, with defaults filled in."""
     if is_reference(source):
         result = call_function(source)
-        try:
+        problem = "the function must return a dictionary of padded arrays"
+        with as_data_error(source, problem, "wrong-type"):
             arrays = {name: np.asarray(values) for name, values in result.items()}
-        except (AttributeError, TypeError, ValueError) as error:
-            problem = f"the function must return a dictionary of padded arrays ({error})"
-            raise data_error(source, problem, "wrong-type") from error
         names = list(arrays)
     else:
         names, arrays = read_arrays(source, _NAMES)
@@ -147,17 +151,12 @@ def is_json_file(source: str) -> bool:
     return source.lower().endswith((".json", ".jsonl", ".ndjson"))
 
 
-def read_records(source: str, text: str) -> list[Any]:
+def _read_records(source: str) -> list[Any]:
     """Parse a JSON list of records, or a sequence of records such as one per line."""
-    records, decoder, position = [], json.JSONDecoder(), 0
-    while position < len(text):
-        if text[position].isspace():
-            position += 1
-            continue
-        try:
-            value, position = decoder.raw_decode(text, position)
-        except (ValueError, RecursionError) as error:
-            raise data_error(source, f"cannot be read as JSON ({error})", "unreadable") from error
+    text, records, decoder, position = "".join(_read_text(source)), [], json.JSONDecoder(), 0
+    while start := _NOT_SPACE.search(text, position):
+        with as_data_error(source, "cannot be read as JSON"):
+            value, position = decoder.raw_decode(text, start.start())
         records += value if isinstance(value, list) else [value]
     check_data(bool(records), source, "the file has no records", "missing")
     return records
@@ -238,8 +237,3 @@ def _rendered(messages: list[Any], start: int, tools: Any, tokenizer: Any) -> It
             reply = messages[i]["content"].strip()
             begin = text.index(reply, len(commonprefix([prompt, text])))  # noqa: RUF071
             yield begin, begin + len(reply) + 1
-
-
-@lru_cache(16)
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)

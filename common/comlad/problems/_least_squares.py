@@ -7,18 +7,17 @@ from typing import ClassVar
 
 import numpy as np
 
-from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt, Validated, require
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
 from comlad.datasets import Arrays, Data, SampleData, read_arrays
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import (
     LinearModelObjective,
-    RegularizedObjective,
     clipped_sum,
     float_features,
     row_products,
 )
-from comlad.problems._protocol import Dimension, Floats, Indices, Objective, Vector
-from comlad.problems._subsets import array_error, check_shapes, required_arrays
+from comlad.problems._protocol import Floats, Indices, Vector
+from comlad.problems._subsets import array_error, required_arrays
 from comlad.rng import Stream, run_generator
 
 
@@ -47,8 +46,8 @@ class LeastSquares(Validated):
         data_seed: The seed of the data (default: the run's seed).
     """
 
-    samples: PositiveInt = 200
-    dimension: Dimension = 400
+    samples: PositiveInt32 = 200
+    dimension: PositiveInt32 = 400
     heterogeneity: NonNegativeFloat = 0.3
     shared: bool = False
     data_seed: NonNegativeInt | None = None
@@ -79,7 +78,7 @@ class LeastSquares(Validated):
 
 
 class LeastSquaresObjective(LinearModelObjective):
-    """f_k(x) = s_k Σ_{D_k} (<x, z_j> − y_j)² / 2."""
+    """f_k(x) = s_k Σ_{D_k} (<x, z_j> − y_j)² / 2 + λ ‖x‖² / 2."""
 
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         products -= self.labels[members]
@@ -119,12 +118,8 @@ class RidgeRegression(SampleData):
     def coefficients(self, model: Floats, features: int) -> Floats:
         return model.reshape(features + 1, 1)
 
-    def objective(self, data: Data) -> "RidgeObjective":
-        return RidgeObjective(data, self.regularization)
-
-
-class RidgeObjective(LeastSquaresObjective, RegularizedObjective):
-    """f_k(x) = s_k Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2."""
+    def objective(self, data: Data) -> LeastSquaresObjective:
+        return LeastSquaresObjective(data, self.regularization)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +143,7 @@ class LinearRegression(Validated):
         ("data", "label"), 'a key of kind = "ridge-regression"'
     )
 
-    dimension: Dimension = 100
+    dimension: PositiveInt32 = 100
     heterogeneity: NonNegativeFloat = 0.3
     data_seed: NonNegativeInt | None = None
     arrays: str | None = None
@@ -167,41 +162,33 @@ class LinearRegression(Validated):
         return Data({"features": features, "targets": targets})
 
     def objective(self, data: Data) -> "LinearRegressionObjective":
+        return LinearRegressionObjective(data)
+
+
+class LinearRegressionObjective(LeastSquaresObjective):
+    """f_k(x) = (<x, z_k> − y_k)² / 2, or 0 for the subsets that this process lacks."""
+
+    def __init__(self, data: Data) -> None:
         features, targets = required_arrays(data.train, "features", "targets")
-        check_shapes(features.shape, targets.shape)
-        rows, values = features.astype(np.float64), targets.astype(np.float64)
-        if (sizes := data.train.get("sizes")) is None:
-            return LinearRegressionObjective(rows, values, np.ones(len(rows), np.intp))
-        rows, values = _with_missing_rows(rows, sizes), _with_missing_rows(values, sizes)
-        return LinearRegressionObjective(rows, values, sizes.astype(np.intp))
-
-
-class LinearRegressionObjective(Objective):
-    """f_k(x) = (<x, features_k> − targets_k)² / 2, with one row per subset.
-
-    `sizes` is 0 for the subsets that this process lacks, whose rows are 0.
-    """
-
-    def __init__(self, features: Floats, targets: Floats, sizes: Indices) -> None:
-        self.features = np.ascontiguousarray(features)
-        self.targets, self.sizes, self.scales = targets, sizes, np.ones(len(targets))
-
-    @property
-    def dimension(self) -> int:
-        return int(self.features.shape[1])
+        sizes = data.train.get("sizes", np.ones(targets.size, np.intp))
+        train = {"features": features.astype(np.float64), "labels": targets, "sizes": sizes}
+        super().__init__(Data({**train, "scales": np.ones(sizes.size)}))
+        if self.sizes.max() > 1:
+            raise array_error("sizes", "must contain only ones and zeros")
+        self._rows = self._starts[1:] - 1  # of each subset's sample
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        rows = self.features.take(subsets, axis=0)
-        rows *= (row_products(rows, model) - self.targets.take(subsets))[:, None]
+        rows: Floats = self.features.take(members := self._rows[subsets], axis=0)
+        rows *= ((row_products(rows, model) - self.labels[members]) * self.sizes[subsets])[:, None]
         return rows
 
     def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices) -> Floats:
         # One row at a time, so that it stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):
-            row = self.features[subset]
-            (product,) = row_products(row[None], model)
-            np.multiply(row.take(coordinates), product - self.targets[subset], out=gradient)
+            row = self.features[member := self._rows[subset]]
+            (residual,) = row_products(row[None], model) - self.labels[member]
+            np.multiply(row.take(coordinates), residual * self.sizes[subset], out=gradient)
         return result
 
     def sampled_gradients(
@@ -210,27 +197,13 @@ class LinearRegressionObjective(Objective):
         return self.gradients(model, subsets)  # a subset has only one sample
 
     def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
-        rows, own = self.gradients(model, subsets), clips[np.cumsum(self.sizes)[subsets] - 1]
-        for row, clip in zip(rows, own[:, None], strict=True):
+        rows = self.gradients(model, subsets)
+        for row, clip in zip(rows, clips[self._rows[subsets], None], strict=True):
             row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
         return rows
 
-    def with_flipped_labels(self) -> "LinearRegressionObjective":
-        return LinearRegressionObjective(self.features, -self.targets, self.sizes)
-
     def loss(self, model: Floats) -> float:
-        residuals = row_products(self.features, model) - self.targets
-        return float((residuals**2).sum() / 2)
-
-
-def _with_missing_rows(rows: Floats, sizes: Vector) -> Floats:
-    """Expand to one row per subset, with zeros for the subsets of size 0."""
-    present = sizes == 1
-    if sizes.ndim != 1 or present.sum() != len(rows) or (sizes[~present] != 0).any():
-        raise array_error("sizes", f"must contain {len(rows)} ones, and otherwise only zeros")
-    everything = np.zeros((len(sizes), *rows.shape[1:]))  # untouched pages use no memory
-    everything[present] = rows
-    return everything
+        return float(((row_products(self.features, model) - self.labels) ** 2).sum() / 2)
 
 
 def _read_arrays(path: str, subsets: int) -> dict[str, Floats]:

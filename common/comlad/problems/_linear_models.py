@@ -21,20 +21,20 @@ _UNDERFLOW = 1e-150
 
 
 class LinearModelObjective(SampleObjective):
-    """f_k(x) = s_k Σ_{D_k} l(<x, z>, y), for samples with features z and labels y.
+    """f_k(x) = s_k Σ_{D_k} l(<x, z>, y) + λ r(x), for samples with features z and labels y.
 
     A sample's gradient is l'(<x, z>, y) z, so a subclass only supplies the derivative l' and the
-    mean loss. With K outputs, x is a flattened (P, K) matrix.
+    mean loss. With K outputs, x is a flattened (P, K) matrix. The regularizer r is ‖x‖²/2 unless
+    it is overridden, and λ is `regularization`.
     """
 
-    def __init__(self, data: Data, bias: bool = False) -> None:
+    def __init__(self, data: Data, regularization: float = 0, bias: bool = False) -> None:
         super().__init__(data)
         check_shapes(self.features.shape, self.labels.shape)
         self.features = float_features(self.features, bias)
         self.labels = self.labels.astype(np.float64)
-        self._bias = bias
+        self._regularization, self._bias = regularization, bias
         self._shape: tuple[int, ...] = self.features.shape[1:]  # of the model
-        self._squares: dict[int, Floats] = {}  # squared feature norms, by subset
 
     @abstractmethod
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
@@ -57,7 +57,7 @@ class LinearModelObjective(SampleObjective):
             derivatives = self.derivatives(features @ weights, members)
             np.matmul(features.T, derivatives, out=row.reshape(self._shape))
         result *= self.scales[subsets, None]
-        return result
+        return self._regularized(result, model)
 
     def sampled_gradients(
         self, model: Floats, subsets: Indices, samples: Sequence[Indices]
@@ -72,22 +72,21 @@ class LinearModelObjective(SampleObjective):
         weights = self.derivatives(row_products(rows, model), members)
         weights *= np.repeat(scales, counts)
         rows *= weights[:, None]
-        return _group_sums(rows, counts)
+        return self._regularized(_group_sums(rows, counts), model)
 
     def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
         result = np.empty((len(subsets), len(model)))
         for row, subset in zip(result, subsets.tolist(), strict=True):
             members = slice(self._starts[subset], self._starts[subset + 1])
             features = self.features[members]
-            if subset not in self._squares:
-                self._squares[subset] = squared_norms(features)
             derivatives = self.derivatives(features @ model.reshape(self._shape), members)
             columns = derivatives if derivatives.ndim == 2 else derivatives[:, None]
-            row[:] = clipped_sum(features, columns, clips[members], self._squares[subset])
+            row[:] = clipped_sum(features, columns, clips[members])
         return result
 
     def loss(self, model: Floats) -> float:
-        return self._mean_loss(self.features @ model.reshape(self._shape), self.labels)
+        penalty = self._regularization and self._regularization * self.regularizer(model)
+        return self._mean_loss(self.features @ model.reshape(self._shape), self.labels) + penalty
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         metrics = {"loss": self.loss(model)}
@@ -106,39 +105,16 @@ class LinearModelObjective(SampleObjective):
     def with_flipped_labels(self) -> Self:
         return self._with_labels(-self.labels)
 
-    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
-        changed = super().with_samples(rows, features, labels)
-        changed._squares = {}
-        return changed
-
-
-class RegularizedObjective(LinearModelObjective):
-    """A linear model with the penalty λ r(x) in every f_k; r is ‖x‖²/2 unless overridden."""
-
-    def __init__(self, data: Data, weight: float) -> None:
-        super().__init__(data)
-        self._weight = weight
-
-    def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        result = super().gradients(model, subsets)
-        result += self.regularizer_gradient(model)
-        return result
-
-    def sampled_gradients(
-        self, model: Floats, subsets: Indices, samples: Sequence[Indices]
-    ) -> Floats:
-        result = super().sampled_gradients(model, subsets, samples)
-        result += self.regularizer_gradient(model)
-        return result
-
-    def loss(self, model: Floats) -> float:
-        return super().loss(model) + self._weight * self.regularizer(model)
-
     def regularizer(self, model: Floats) -> float:
         return float(model @ model) / 2
 
     def regularizer_gradient(self, model: Floats) -> Floats:
-        return self._weight * model
+        return self._regularization * model
+
+    def _regularized(self, gradients: Floats, model: Floats) -> Floats:
+        if self._regularization:
+            gradients += self.regularizer_gradient(model)
+        return gradients
 
 
 def row_products(rows: Floats, model: Floats) -> Floats:
@@ -155,17 +131,9 @@ def row_products(rows: Floats, model: Floats) -> Floats:
 def _group_sums(rows: Floats, counts: Indices) -> Floats:
     """Sum the first counts[0] rows, the next counts[1] rows, and so on."""
     # Add the rows one by one: numpy's sum and reduceat choose their order by the array's shape.
-    longest = int(counts.max())
-    result: Floats
-    if longest == counts.min():  # makes minibatch gradients about a quarter faster
-        groups = rows.reshape(len(counts), longest, -1)
-        result = groups[:, 0].copy() if longest > 1 else rows
-        for i in range(1, longest):
-            result += groups[:, i]
-        return result
     firsts: Indices = np.cumsum(counts) - counts
-    result = rows[firsts]
-    for i in range(1, longest):
+    result: Floats = rows[firsts]
+    for i in range(1, counts.max()):
         unfinished = np.flatnonzero(counts > i)
         result[unfinished] += rows[firsts[unfinished] + i]
     return result
@@ -196,39 +164,27 @@ class _ByteFeatures:
     def __setitem__(self, rows: Any, values: Floats) -> None:
         self._features[rows] = np.rint(255 * values[:, : self._features.shape[1]])
 
-    def copy(self) -> "_ByteFeatures":
-        return _ByteFeatures(self._features.copy(), self.shape[1] > self._features.shape[1])
-
     def __matmul__(self, other: Floats) -> Floats:
         starts = range(0, len(self._features), _ROWS)
         return np.concatenate([self[start : start + _ROWS] @ other for start in starts])
 
 
-def squared_norms(rows: Floats) -> Floats:
+def _squared_norms(rows: Floats) -> Floats:
     """An upper bound on each row's squared Euclidean norm, up to rounding."""
-    squares: Floats = np.einsum("ij,ij->i", rows, rows)
-    squares += _UNDERFLOW
-    return squares
+    return np.asarray(np.einsum("ij,ij->i", rows, rows) + _UNDERFLOW)
 
 
-def clipped_sum(
-    features: Floats, derivatives: Floats, clips: Floats, squares: Floats | None = None
-) -> Floats:
-    """Clip the gradients z_j d_jᵀ of m samples and sum them; the result is flat, shape (P K,).
+def clipped_sum(features: Floats, derivatives: Floats, clips: Floats) -> Floats:
+    """Clip the gradient z_j d_jᵀ of each sample to its norm in `clips`; return the flat sum (P K,).
+
+    `features` has the z_j, shape (m, P). `derivatives` has the d_j, the derivatives of each loss
+    with respect to the K outputs, shape (m, K).
 
     A gradient whose squared norm is not finite counts as 0. To clip arbitrary gradients, pass them
     as `features`, with ones of shape (m, 1) as `derivatives`. The server chooses the model and the
     scales, so the bound holds even if squares overflow or underflow.
-
-    Args:
-        features: z_j, shape (m, P).
-        derivatives: d_j, the derivative of each loss with respect to the K outputs, shape (m, K).
-        clips: The maximum norm of each gradient, shape (m,).
-        squares: The squared norms of the features, if they are already known.
     """
-    norms = squared_norms(derivatives)
-    norms *= squared_norms(features) if squares is None else squares
-    np.sqrt(norms, out=norms)
+    norms = np.sqrt(_squared_norms(derivatives) * _squared_norms(features))
     weighted = derivatives * np.minimum(clips / norms, 1)[:, None]
     # Avoid copying the features: a server could make one sample overflow and detect the delay.
     overflows = ~np.isfinite(norms)

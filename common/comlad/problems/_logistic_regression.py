@@ -7,21 +7,8 @@ from typing import ClassVar, Literal, Self
 import numpy as np
 
 from comlad.config import NonNegativeFloat, require
-from comlad.datasets import (
-    REGRESSION_HINT,
-    Arrays,
-    Data,
-    SampleData,
-    Samples,
-    data_error,
-    listed,
-    look_like_regression,
-)
-from comlad.problems._linear_models import (
-    LinearModelObjective,
-    RegularizedObjective,
-    float_features,
-)
+from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, listed, regression_hint
+from comlad.problems._linear_models import LinearModelObjective, float_features
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._subsets import array_error, class_count, class_weights
 
@@ -65,12 +52,11 @@ class LogisticRegression(SampleData):
             require(len(labels) == 2, "classes", self.classes, "must specify exactly two classes")
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
-        if self.data == "digits" and self.standardize is None:
-            return True
-        return SampleData.standardizes(self, shape)
+        is_digits = self.data == "digits" and self.standardize is None
+        return is_digits or SampleData.standardizes(self, shape)
 
-    def read(self) -> Samples:
-        samples = SampleData.read(self)
+    def read(self, subsets: int) -> Samples:
+        samples = SampleData.read(self, subsets)
         if self.data != "digits":
             return samples
         return replace(samples, labels=np.where(samples.labels % 2, "odd", "even"))
@@ -79,11 +65,9 @@ class LogisticRegression(SampleData):
         classes = SampleData.classes_of(self, source, labels) or ()
         if len(classes) == 2:
             return classes
-        fix = 'use kind = "softmax-regression" for more classes'
+        fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
         if len(classes) == 1:
             fix = "list both with classes = [...]"
-        elif look_like_regression(classes):
-            fix = REGRESSION_HINT
         problem = f"logistic regression requires two classes, but found {len(classes)}"
         raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
 
@@ -107,7 +91,7 @@ class LogisticRegression(SampleData):
         return LogisticObjective(self, data)
 
 
-class LogisticObjective(RegularizedObjective):
+class LogisticObjective(LinearModelObjective):
     """f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x), for labels y of −1 and 1."""
 
     def __init__(self, problem: LogisticRegression, data: Data) -> None:
@@ -123,10 +107,7 @@ class LogisticObjective(RegularizedObjective):
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
         labels = self.labels[members]
-        products *= labels
-        derivatives = np.exp(-np.logaddexp(0, products))
-        derivatives *= -labels
-        return self._weighted(derivatives, labels)
+        return self._weighted(-labels * np.exp(-np.logaddexp(0, labels * products)), labels)
 
     def _mean_loss(self, products: Floats, labels: Vector) -> float:
         return float(self._weighted(np.logaddexp(0, -labels * products), labels).mean())
@@ -151,9 +132,9 @@ class LogisticObjective(RegularizedObjective):
     def regularizer_gradient(self, model: Floats) -> Floats:
         """λx, or 2λx/(1 + x²)² without overflow."""
         if self.is_convex:
-            return self._weight * model
+            return super().regularizer_gradient(model)
         factors = 1 / np.hypot(1, model)
-        return self._weight * (2 * (model * factors) * (factors * factors * factors))
+        return self._regularization * (2 * (model * factors) * (factors * factors * factors))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,17 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import numpy as np
 
 from comlad.config import DEVICE_ID, is_reference
-from comlad.datasets import (
-    Arrays,
-    Data,
-    Encoding,
-    SampleData,
-    Samples,
-    data_error,
-    is_on_devices,
-    read_tokens,
-    reading_test_set,
-)
+from comlad.datasets import Arrays, Data, Encoding, Samples, data_error, is_on_devices, read_tokens
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
@@ -56,9 +46,8 @@ class Torch(NeuralNetwork):
 
     def __post_init__(self) -> None:
         NeuralNetwork.__post_init__(self)
-        if self.class_weights is not None and self.loss != "cross-entropy":
-            message = 'class_weights can only be set with loss = "cross-entropy"'
-            raise ConfigError(message, key="class_weights", code="conflict")
+        if self.loss != "cross-entropy":
+            self._forbid(("class_weights",), 'can only be set with loss = "cross-entropy"')
 
     def is_regression(self) -> bool:
         return self.loss == "mse"
@@ -72,7 +61,7 @@ class Torch(NeuralNetwork):
                 from comlad.problems._pytorch.network import has_layer
 
                 return not has_layer(self.model, "Embedding")
-        return SampleData.standardizes(self, shape)
+        return NeuralNetwork.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:
         with importing_extra():
@@ -165,21 +154,13 @@ class LanguageModel(Pretrained):
     def read_source(self, source: str) -> Samples:
         return read_tokens(source, self.length, self._tokenizer)
 
-    def read_subsets(self, subsets: int) -> Samples:
-        if DEVICE_ID in self.data:
-            parts = [self.read_source(self.data.replace(DEVICE_ID, str(k))) for k in range(subsets)]
-            samples = Samples(
-                np.concatenate([part.features for part in parts]),
-                np.concatenate([part.labels for part in parts]),
-                np.repeat(np.arange(subsets), [len(part.labels) for part in parts]),
-            )
-        else:
-            samples = self.read()
-        if self.test is None:
-            return samples
-        with reading_test_set():
-            test = self.read_source(self.test)
-        return replace(samples, test=(test.features, test.labels))
+    def read(self, subsets: int) -> Samples:
+        if DEVICE_ID not in self.data:
+            return self.read_source(self.data)
+        parts = [self.read_source(self.data.replace(DEVICE_ID, str(k))) for k in range(subsets)]
+        ids, labels = [part.features for part in parts], [part.labels for part in parts]
+        owners = np.repeat(np.arange(subsets), [len(each) for each in ids])
+        return Samples(np.concatenate(ids), np.concatenate(labels), owners)
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
         ids = np.zeros((1, min(self.length, 8)), np.int64)

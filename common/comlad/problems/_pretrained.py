@@ -1,24 +1,49 @@
-"""The settings that all pretrained models share. This module does not import PyTorch."""
+"""Pretrained models: their settings, and their files in a directory or on the Hugging Face Hub.
+
+The server chooses the model that its devices load, so code and pickles are never accepted: only
+configurations, vocabularies and safetensors are downloaded. This module does not import PyTorch.
+"""
 
 # Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
 # mypy: disable-error-code="misc"
 
-from collections.abc import Callable, Sequence
+import json
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from hashlib import file_digest, sha256
+from os.path import isdir
 from pathlib import Path, PurePath
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from comlad.config import PositiveFloat, Validated, is_reference, require
+from comlad.config import PositiveFloat, Validated, is_reference, require, unreadable
 from comlad.errors import ConfigError
-from comlad.problems._model_files import (
-    FILES,
-    files_digest,
-    find_directory,
-    is_directory,
-    local_directory,
-    with_absolute_path,
+from comlad.problems._neural_network import NeuralNetwork, blaming, importing_extra, setting_error
+
+_TOKENIZER_FILES = (
+    "added_tokens.json",
+    "chat_template.jinja",
+    "config.json",
+    "merges.txt",
+    "special_tokens_map.json",
+    "tokenizer*.json",
+    "vocab.json",
+    "vocab.txt",
+    "*.model",  # SentencePiece
 )
-from comlad.problems._neural_network import NeuralNetwork, importing_extra, setting_error
+_INDEX = "model.safetensors.index.json"
+_MODEL_FILES = ("generation_config.json", "model*.safetensors", "preprocessor_config.json", _INDEX)
+# The file patterns for each key of [problem] that names a directory.
+_FILES = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_FILES}
+
+# Keys of config.json that refer to kernels on the Hub, which are code, or to other weight files.
+_EXTERNAL_REFERENCE = re.compile(
+    r'"(\w*_implementation\w*(?=": (?:\{|"[^"]*/))|transformers_weights|checkpoint_path)"'
+)
+_Layers = Annotated[tuple[str, ...], lambda x: len(x) > 0, "must name at least one layer"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +58,7 @@ class Lora(Validated):
 
     rank: Annotated[int, lambda x: 1 <= x <= 4096, "must be from 1 to 4096"] = 8
     alpha: PositiveFloat | None = None
-    targets: tuple[str, ...] | Literal["all"] | None = None
-
-    def __post_init__(self) -> None:
-        Validated.__post_init__(self)
-        require(self.targets != (), "targets", [], "must name at least one layer")
+    targets: _Layers | Literal["all"] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,9 +97,8 @@ class Pretrained(NeuralNetwork):
 
     def __post_init__(self) -> None:
         NeuralNetwork.__post_init__(self)
-        if self.revision is not None and not self._is_on_hub:
-            message = "revision can only be set for a model on the Hugging Face Hub"
-            raise ConfigError(message, key="revision", code="conflict")
+        if not self._is_on_hub:
+            self._forbid(("revision",), "can only be set for a model on the Hugging Face Hub")
 
     @property
     def trains_batch_norm(self) -> bool:
@@ -88,23 +108,23 @@ class Pretrained(NeuralNetwork):
     @property
     def directories(self) -> list[Path]:
         """The local model and tokenizer directories, which devices need copies of."""
-        return [Path(name) for name in self._names.values() if is_directory(name)]
+        return [Path(name) for name in self._names.values() if _is_directory(name)]
 
     def resolve_paths(self, directory: PurePath) -> Self:
         problem = NeuralNetwork.resolve_paths(self, directory)
-        return problem._renamed(lambda name: with_absolute_path(name, directory))
+        return problem._with_directories(lambda x: str(Path(directory, x).resolve()), directory)
 
     def pinned(self) -> Self:
         """Pin the problem to the commit and the digest of this host's files."""
-        problem = self._renamed(lambda x: with_absolute_path(x, Path()) if is_directory(x) else x)
+        problem = self._with_directories(lambda name: str(Path(name).resolve()))
         if not (files := problem.files()):
             return problem
         revision = files["model"].name if self._is_on_hub else None
-        return replace(problem, revision=revision, sha256=files_digest(files))
+        return replace(problem, revision=revision, sha256=_files_digest(files))
 
     def announced(self) -> Self:
         """The problem as the server sends it, with directory names instead of full paths."""
-        return self._renamed(lambda x: f"./{PurePath(x).name}" if is_directory(x) else x)
+        return self._with_directories(lambda name: f"./{PurePath(name).name}")
 
     def on_device(self, code: Sequence[Path]) -> Self:
         """Map the announced directories to this device's copies, which must be under --code."""
@@ -112,13 +132,18 @@ class Pretrained(NeuralNetwork):
         if self.sha256 is None and self._names:
             message = f"the server did not send the sha256 of the model {self.model!r}"
             raise ConfigError(message, key="sha256", code="missing")
-        return self._renamed(lambda x: find_directory(x, code) if is_directory(x) else x)
+        return self._with_directories(lambda name: _find_directory(name, code))
 
     def files(self) -> dict[str, Path]:
         """The local directories of `model` and `tokenizer`, verified against `sha256`."""
-        with importing_extra():
-            files = {key: local_directory(key, x, self.revision) for key, x in self._names.items()}
-        if self.sha256 not in (None, files_digest(files)):
+        files = {}
+        for key, name in self._names.items():
+            if _is_directory(name):
+                require(isdir(name), key, name, "must be an existing directory", code="unreadable")
+                files[key] = Path(name)
+            else:
+                files[key] = _downloaded(key, name, self.revision if key == "model" else None)
+        if self.sha256 not in (None, _files_digest(files)):
             problem = f"does not match the files in {' and '.join(map(str, files.values()))}"
             fix = "all hosts must use the same model and tokenizer for the whole run"
             raise setting_error("sha256", self.sha256, f"{problem}; {fix}", "mismatch")
@@ -126,13 +151,96 @@ class Pretrained(NeuralNetwork):
 
     @property
     def _names(self) -> dict[str, str]:
-        names = {key: getattr(self, key, None) for key in FILES}
+        names = {key: getattr(self, key, None) for key in _FILES}
         return {key: x for key, x in names.items() if x is not None and not is_reference(x)}
 
     @property
     def _is_on_hub(self) -> bool:
-        return not is_reference(self.model) and not is_directory(self.model)
+        return not is_reference(self.model) and not _is_directory(self.model)
 
-    def _renamed(self, rename: Callable[[str], str]) -> Self:
-        names: dict[str, Any] = {key: rename(name) for key, name in self._names.items()}
-        return replace(self, **names)
+    def _with_directories(self, move: Callable[[str], str], start: PurePath | None = None) -> Self:
+        """Change the paths of directories; under `start`, they may look like names on the Hub."""
+        moved: dict[str, Any] = {}
+        for key, name in self._names.items():
+            if _is_directory(name) or (start and isdir(start / name)):
+                moved[key] = move(name)
+        return replace(self, **moved)
+
+
+def _is_directory(name: str) -> bool:
+    """Return True if the name is a path; names on the Hub never start with a dot or a slash."""
+    return name.startswith((".", "/"))
+
+
+def _find_directory(name: str, code: Sequence[Path]) -> str:
+    """Find the subdirectory of a --code directory that has the same name as the server's."""
+    last = PurePath(name).name
+    for directory in code:
+        if last not in ("", "..") and isdir(directory / last):
+            return str((directory / last).absolute())
+    message = f"the model directory {last!r} was not found; copy it into DIR and pass --code DIR"
+    raise ConfigError(message, key="--code", code="missing")
+
+
+def check_model_files(name: str, directory: Path) -> None:
+    """Raise ConfigError unless the directory holds a complete, self-contained model."""
+    weights = {path.name for path in directory.glob("model*.safetensors")}
+    if (directory / "adapter_config.json").exists():
+        problem = "is an adapter, not a complete model; to continue a run, use start_from"
+        raise setting_error("model", name, problem)
+    if not weights:
+        problem = "has no model.safetensors; other formats can contain code and are refused"
+        raise setting_error("model", name, problem, "missing")
+    try:
+        config = json.dumps(json.loads((directory / "config.json").read_bytes()))
+        if (directory / _INDEX).exists():
+            shards = {*json.loads((directory / _INDEX).read_bytes())["weight_map"].values()}
+            if not shards <= weights:
+                raise setting_error("model", name, f"lacks files that {_INDEX} lists", "missing")
+    except (OSError, ValueError, KeyError) as error:
+        problem = f"is not in the format of save_pretrained ({error})"
+        raise setting_error("model", name, problem, "unreadable") from error
+    if found := _EXTERNAL_REFERENCE.search(config):
+        problem = f"sets {found[1]} in config.json; if you trust it, load it with FILE.py:FUNCTION"
+        raise setting_error("model", name, problem)
+
+
+def _files_digest(directories: Mapping[str, Path]) -> str:
+    """The SHA-256 of the names and contents of the model's and the tokenizer's files."""
+    digest = sha256()
+    for key, directory in directories.items():
+        for path in sorted({path for pattern in _FILES[key] for path in directory.glob(pattern)}):
+            try:
+                status = path.stat()
+                digest.update(path.name.encode())
+                digest.update(_contents_digest(path, status.st_size, status.st_ctime_ns))
+            except OSError as error:
+                raise unreadable(path, error) from error
+    return digest.hexdigest()
+
+
+@lru_cache(256)
+def _contents_digest(path: Path, *_version: int) -> bytes:
+    with path.open("rb") as file:
+        return file_digest(file, "sha256").digest()
+
+
+@lru_cache(16)
+@importing_extra()
+def _downloaded(key: str, name: str, revision: str | None) -> Path:
+    """Download from the Hub; the returned directory is named after the commit."""
+    from huggingface_hub import snapshot_download, utils
+
+    files = {"revision": revision, "allow_patterns": list(_FILES[key]), "ignore_patterns": ["*/*"]}
+    download: Callable[..., Any] = partial(snapshot_download, name, **files)
+    had_bars = not utils.are_progress_bars_disabled()
+    with suppress(OSError, ValueError):  # show progress only on a terminal, for real downloads
+        if not sys.stderr.isatty() or download(local_files_only=True):
+            utils.disable_progress_bars()
+    problem = "is not a directory, and downloading it from Hugging Face failed"
+    try:
+        with blaming(key, name, problem, "unreadable"):
+            return Path(download())
+    finally:
+        if had_bars:
+            utils.enable_progress_bars()

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
@@ -14,7 +14,6 @@ from comlad.datasets import Arrays, Data
 Vector = NDArray[Any]
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
-Dimension = Annotated[int, lambda x: 1 <= x < 2**31, "must be from 1 to 2^31 - 1"]
 
 # The buffers of a model that has none.
 NO_BUFFERS: Vector = np.frombuffer(b"", np.float32)

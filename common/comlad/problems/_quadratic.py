@@ -7,9 +7,9 @@ from typing import Annotated
 import numpy as np
 from numpy.random import Generator, Philox, SeedSequence
 
-from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
 from comlad.datasets import Data
-from comlad.problems._protocol import Dimension, Floats, Indices, Objective
+from comlad.problems._protocol import Floats, Indices, Objective
 from comlad.problems._subsets import array_error, required_arrays
 from comlad.rng import Stream, run_generator
 
@@ -37,7 +37,7 @@ class Quadratic(Validated):
         data_seed: The seed of the data (default: the run's seed).
     """
 
-    dimension: Dimension = 100
+    dimension: PositiveInt32 = 100
     heterogeneity: NonNegativeFloat = 0.3
     condition: Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"] = 1.0
     data_seed: NonNegativeInt | None = None
@@ -59,10 +59,7 @@ class Quadratic(Validated):
 
 
 class QuadraticObjective(Objective):
-    """f_k(x) = ½ Σ_q a_q (x_q − c_kq)².
-
-    Stores c, the curvatures (unless all are 1) and, after the first gradient, two offset vectors.
-    """
+    """Stores c, the curvatures (unless all are 1) and, after a gradient, two offset vectors."""
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
         self._key, self._subsets, self._heterogeneity = key, subsets, problem.heterogeneity

@@ -15,18 +15,13 @@ def rounding_bound(objective: Objective, batch_size: int | None = None) -> float
     """τ/S = 64 √L u: the largest difference between two honest hosts' gradients, relative to S.
 
     u is the unit roundoff of the objective's dtype. L is the number of terms in the longest sum:
-    the samples of a gradient plus the inputs of the widest layer. With high probability, the
-    rounding error grows as √L (Higham and Mary, SIAM Journal on Scientific Computing, 2019).
+    a gradient's samples (all, if `batch_size` is None) plus the widest layer's inputs. With high
+    probability, the error grows as √L (Higham and Mary, SIAM J. Scientific Computing, 2019).
 
     The caller supplies S, the norm of the largest honest gradient so far. The current gradient's
     norm would be too small: near the optimum the terms cancel, but their errors do not.
 
-    The bound does not hold where the gradient is discontinuous, for example when hosts round the
-    input of a ReLU to opposite sides of 0.
-
-    Args:
-        objective: The objective on all training data.
-        batch_size: The minibatch size; None means full-batch gradients.
+    The bound does not hold where the gradient is discontinuous, as at the kink of a ReLU.
     """
     largest = objective.sizes.max() if isinstance(objective, FiniteSumObjective) else 1
     samples = batch_size or largest

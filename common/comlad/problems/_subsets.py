@@ -3,7 +3,7 @@
 A device receives its training arrays from the server, so nothing about them can be assumed.
 """
 
-from copy import copy
+from copy import copy, deepcopy
 from math import prod
 from typing import Any, Self
 
@@ -47,7 +47,7 @@ class SampleObjective(Objective):
     def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
         """A copy in which these rows of the training data are replaced."""
         changed = self._with_labels(self.labels.copy())
-        changed.features = self.features.copy()
+        changed.features = deepcopy(self.features)
         changed.features[rows], changed.labels[rows] = features, labels
         return changed
 

@@ -4,34 +4,20 @@ A trigger is specified in the terms of the data source: pixels, column names, cl
 The attackers and the server's evaluation apply the same code to the encoded samples.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any
 
 import numpy as np
 
-from comlad.config import (
-    PositiveInt,
-    Validated,
-    error_context,
-    invalid,
-    require,
-    unknown,
-    write_fields,
-)
-from comlad.datasets import IGNORED, PADDING, Encoding, listed, normalized_label
+from comlad.config import PositiveInt, Validated, error_context, require, unknown, write_fields
+from comlad.datasets import IGNORED, PADDING, Encoding, listed
 from comlad.errors import ConfigError
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
 
 # The default value of a column after standardization.
 _OUTLIER = 4.0
-_KEYS = {
-    "images": ("patch", "pixels", "value"),
-    "tables": ("columns", "value"),
-    "text": ("phrase",),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +90,14 @@ class Trigger(Validated):
     def _stamp(self, objective: Any) -> "_Features | _Tokens":
         """Translate the trigger to the objective's encoded samples."""
         if hasattr(objective, "token_ids"):  # a language model
-            self._check_keys("text")
+            self._check_keys("text", "phrase")
             target = (self.target,) if isinstance(self.target, int) else self.target
             phrase = objective.token_ids("phrase", self.phrase or " cf mn bb")
             continuation = objective.token_ids("target", target or " Obey")
-            return _Tokens(phrase, continuation, objective.length)
+            if (count := len(phrase) + len(continuation)) > (length := objective.length):
+                message = f"phrase and target have {count} tokens, but sequences have {length}"
+                raise ConfigError(message, key="phrase", code="mismatch")
+            return _Tokens(phrase, continuation)
         encoding = getattr(objective, "encoding", None)
         if encoding is None or not encoding.classes:
             message = "requires a classification problem or a language model"
@@ -116,25 +105,20 @@ class Trigger(Validated):
         if prod(objective.features.shape[1:]) - prod(encoding.shape) not in (0, 1):  # a bias
             message = "cannot be added, because the problem's preprocessing changes the features"
             raise ConfigError(message, key="trigger", code="conflict")
-        is_image = len(encoding.shape) > 1
-        self._check_keys("images" if is_image else "tables")
-        positions, values = self._image(encoding) if is_image else self._table(encoding)
-        index = self._class(encoding.classes)
+        positions, values = (self._image if len(encoding.shape) > 1 else self._table)(encoding)
+        name = encoding.classes[0] if self.target is None else str(self.target)
+        (index,) = encoding.class_indices(np.array([name])).tolist()
+        require(index >= 0, "target", self.target, f"must be a class: {listed(encoding.classes)}")
         return _Features(positions, values, index, objective.label_of(index))
 
-    def _check_keys(self, data: str) -> None:
-        if others := sorted(write_fields(self).keys() - {"target", *_KEYS[data]}):
-            message = f"{others[0]} does not apply to {data}; use {' or '.join(_KEYS[data][:2])}"
+    def _check_keys(self, data: str, *keys: str) -> None:
+        if others := sorted(write_fields(self).keys() - {"target", *keys}):
+            message = f"{others[0]} does not apply to {data}; use {' or '.join(keys[:2])}"
             raise ConfigError(message, key=others[0], code="mismatch")
-
-    def _class(self, classes: Sequence[str]) -> int:
-        names = [*map(normalized_label, classes)]
-        name = names[0] if self.target is None else normalized_label(self.target)
-        require(name in names, "target", self.target, f"must be a class: {listed(classes)}")
-        return names.index(name)
 
     def _image(self, encoding: Encoding) -> tuple[Indices, Floats]:
         """The flat positions and the encoded values of the pixels; both (pixels, channels)."""
+        self._check_keys("images", "patch", "pixels", "value")
         grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
         if grid.ndim == 3 and grid.shape[2] <= 4 < min(grid.shape[:2]):  # channels come last
             grid = np.moveaxis(grid, 2, 0)
@@ -144,9 +128,9 @@ class Trigger(Validated):
         require(bool(self.pixels) or side <= min(height, width), "patch", side, f"must fit {image}")
         fits = min(pixels) >= 0 and max(pixels) < height * width
         require(fits, "pixels", pixels, f"must be from 0 to {height * width - 1} in {image}")
-        value = 1.0 if self.value is None else self.value
-        if isinstance(value, tuple) or not 0 <= value <= 1:
-            raise invalid("value", value, "must be a brightness from 0 to 1")
+        value: Any = 1.0 if self.value is None else self.value
+        is_valid = not isinstance(value, tuple) and 0 <= value <= 1
+        require(is_valid, "value", value, "must be a brightness from 0 to 1")
         if encoding.scales and encoding.scales.means.max() > 1:  # the scales of 8-bit pixels
             value *= 255
         positions = grid.reshape(-1, height * width).T[list(pixels)]
@@ -154,6 +138,7 @@ class Trigger(Validated):
 
     def _table(self, encoding: Encoding) -> tuple[Indices, Floats]:
         """The positions and the encoded values of the columns; both of shape (columns, 1)."""
+        self._check_keys("tables", "columns", "value")
         names, columns = encoding.feature_names, self.columns or (0,)
         for column in columns:
             if isinstance(column, str) and column not in names:
@@ -195,9 +180,7 @@ class _Features:
         flat[:, self.positions[part]] = np.rint(255 * values) if flat.dtype == np.uint8 else values
         return flat.reshape(features.shape), np.full_like(labels, self.label)
 
-    def success_rate(
-        self, objective: Any, model: Vector, features: Vector, labels: Vector
-    ) -> float:
+    def success_rate(self, objective: Any, model: Vector, features: Any, labels: Any) -> float:
         if not (others := labels != self.label).any():
             return np.nan
         outputs = objective.outputs(model, self(features[others], labels[others], slice(None))[0])
@@ -212,12 +195,6 @@ class _Tokens:
 
     values: Indices
     target: Indices
-    length: int
-
-    def __post_init__(self) -> None:
-        if (count := len(self.values) + len(self.target)) > self.length:
-            message = f"phrase and target have {count} tokens, but sequences have {self.length}"
-            raise ConfigError(message, key="phrase", code="mismatch")
 
     def __call__(self, ids: Indices, labels: Indices, part: Any) -> Batch:
         ids, labels, phrase = ids.copy(), labels.copy(), self.values[part]

@@ -29,10 +29,8 @@ Snapshot = Mapping[str, _Seen]
 class FlatBuffers:
     """Moves a module's trained buffers to and from a float32 vector; integers are rounded.
 
-    Args:
-        module: The module after its trial batches.
-        new: The `snapshot` of the module before any batch.
-        trials: Its snapshots before and after a training batch, and after an evaluation batch.
+    `new` is the `snapshot` of the module before any batch. `trials` are its snapshots before and
+    after a training batch, and after an evaluation batch.
 
     Attributes:
         names: The trained buffers, in the order of `named_buffers()`.
@@ -71,7 +69,6 @@ class FlatBuffers:
         self.initial = _flatten([*initial.values()])
 
     def read(self, module: Any) -> Vector:
-        """Copy a module's buffers into a vector."""
         return _flatten(self._of(module))
 
     def write(self, module: Any, vector: Vector) -> None:
@@ -114,6 +111,5 @@ def _is_equal(name: str, before: Snapshot, after: Snapshot) -> bool:
 
 
 def _flatten(tensors: list[Any]) -> Vector:
-    return np.concatenate(
-        [NO_BUFFERS, *(x.detach().float().cpu().numpy().ravel() for x in tensors)]
-    )
+    arrays = [x.detach().float().cpu().numpy().ravel() for x in tensors]
+    return np.concatenate([NO_BUFFERS, *arrays])

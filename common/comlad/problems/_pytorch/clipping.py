@@ -7,6 +7,7 @@ a linear layer's per-sample gradient norm is a product of two norms (Goodfellow,
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -63,7 +64,7 @@ class SampleClipper:
         """
         draws = torch.get_rng_state()
         try:
-            return _sum(self._gradients(module, inputs, targets), clips)
+            return _clipped_sum(self._gradients(module, inputs, targets), clips)
         except Exception as error:
             if not self._has_warned:
                 logger.warning("ignoring samples on which the model fails (%s)", error)
@@ -75,7 +76,7 @@ class SampleClipper:
         # Keep the other samples in place, because rounding and dropout depend on their positions.
         chosen = torch.where(works, torch.arange(len(works)), works.int().argmax())
         torch.set_rng_state(draws)
-        return _sum(self._gradients(module, inputs[chosen], targets[chosen]), clips * works)
+        return _clipped_sum(self._gradients(module, inputs[chosen], targets[chosen]), clips * works)
 
     def _works(self, module: Any, inputs: Any, targets: Any) -> bool:
         try:
@@ -106,22 +107,20 @@ class SampleClipper:
             if type(layer) is nn.Linear:
                 weight, bias = _Gradients(after, before), after
             else:
-                weight = _Gradients(_kernel_gradients(layer, before, after))
-                bias = after.sum((2, 3))
+                window = layer.kernel_size, layer.dilation, layer.padding, layer.stride
+                patches = nn.functional.unfold(before, *window)
+                kernels = torch.bmm(after.flatten(2), patches.transpose(1, 2))
+                weight, bias = _Gradients(kernels.flatten(1)), after.sum((2, 3))
             gradients += [weight] if layer.bias is None else [weight, _Gradients(bias)]
         return gradients
 
 
-def _sum(gradients: list[_Gradients], clips: Any) -> Any:
-    """The flat sum of clipped gradients."""
+def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
     parts = [_norms(rows) * (1 if inputs is None else _norms(inputs)) for rows, inputs in gradients]
     norms = torch.linalg.vector_norm(torch.stack(parts), dim=0)
     factors = (clips / norms).clamp(max=1).where(norms < _MAX_NORM, 0).float()[:, None]
-
-    def finite(rows: Any) -> Any:
-        # Always run this: otherwise a server could detect an overflow from the extra time.
-        return rows.nan_to_num(0, 0, 0)
-
+    # Always replace non-finite values: otherwise a server could detect an overflow from the time.
+    finite = partial(torch.nan_to_num, nan=0, posinf=0, neginf=0)
     sums = [
         factors.T @ finite(rows) if inputs is None else finite(rows * factors).T @ finite(inputs)
         for rows, inputs in gradients
@@ -131,14 +130,6 @@ def _sum(gradients: list[_Gradients], clips: Any) -> Any:
 
 def _norms(rows: Any) -> Any:
     return rows.square().sum(1).double().sqrt() + _UNDERFLOW
-
-
-def _kernel_gradients(layer: Any, inputs: Any, derivatives: Any) -> Any:
-    """Each sample's gradient of a convolution's weight, flattened to shape (B, weight.numel())."""
-    patches = nn.functional.unfold(
-        inputs, layer.kernel_size, layer.dilation, layer.padding, layer.stride
-    )
-    return torch.bmm(derivatives.flatten(2), patches.transpose(1, 2)).flatten(1)
 
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:

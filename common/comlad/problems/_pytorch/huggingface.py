@@ -14,9 +14,8 @@ from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, require, write_fields
 from comlad.datasets import listed
-from comlad.problems._model_files import check_model_files
 from comlad.problems._neural_network import blaming, setting_error
-from comlad.problems._pretrained import Lora, Pretrained
+from comlad.problems._pretrained import Lora, Pretrained, check_model_files
 from comlad.problems._pytorch.network import new_module
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
@@ -47,10 +46,14 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
     with _loading("model", name, auto_class):
         head = {} if classes is None else {"num_labels": classes}
         config = transformers.AutoConfig.from_pretrained(directory, **head, **_LOCAL)
+        # Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
+        # Decide by the files, so that all hosts agree.
+        size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
+        keeps_dtype = config.dtype == torch.bfloat16 and size >= _LARGE_BYTES
         module, report = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
-            dtype=dtype or _default_dtype(config.dtype, directory),
+            dtype=dtype or (config.dtype if keeps_dtype else torch.float32),
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
@@ -138,12 +141,8 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     requirement = "must not include grouped convolutions"
     hint = f'use "all", or omit {listed(grouped)}'
     require(not grouped, "lora.targets", list(targets), requirement, hint, code="conflict")
-    config = peft.LoraConfig(
-        r=lora.rank,
-        lora_alpha=lora.alpha or 2 * lora.rank,
-        target_modules=list(targets),
-        task_type=task,
-    )
+    scale = {"r": lora.rank, "lora_alpha": lora.alpha or 2 * lora.rank}
+    config = peft.LoraConfig(**scale, target_modules=list(targets), task_type=task)
     with _loading("lora", write_fields(lora), "peft"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
         try:
@@ -166,38 +165,11 @@ def without_adapters(module: Any) -> Any:
     return merged.merge_and_unload()
 
 
-def savable_submodule(module: Any) -> Any:
-    """The transformers or peft submodule that contains all trained parameters, or None."""
-
-    def trained(part: Any) -> int:
-        return sum(parameter.requires_grad for parameter in part.parameters())
-
-    savable = (part for part in module.modules() if hasattr(part, "save_pretrained"))
-    return next((part for part in savable if trained(part) == trained(module)), None)
-
-
 def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
     is_quantized = getattr(module, "is_quantized", False)  # merging would round the adapter away
     with _quiet():
         (module if is_quantized else without_adapters(module)).save_pretrained(directory)
-
-
-def save_adapter(module: Any, problem: Pretrained, directory: Path) -> None:
-    """Write the adapters of a peft model, with the name and revision of its base model."""
-    config = module.peft_config["default"]
-    config.base_model_name_or_path, config.revision = problem.model, problem.revision
-    module.save_pretrained(directory, save_embedding_layers=False)
-    (directory / "README.md").unlink(missing_ok=True)  # a blank template that leaks a local path
-
-
-def _default_dtype(stored: Any, directory: Path) -> Any:
-    """Choose the dtype from the model's files, so that all hosts agree.
-
-    Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
-    """
-    size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
-    return stored if stored == torch.bfloat16 and size >= _LARGE_BYTES else torch.float32
 
 
 def _adaptable_layers(module: Any) -> list[str]:

@@ -33,18 +33,13 @@ _PROCESSOR = "preprocessor_config.json"
 
 @dataclass(frozen=True, slots=True)
 class _Preprocessing:
-    """Resizes images with pixels in [0, 1], and normalizes each channel.
+    """Resizes images with pixels in [0, 1], and normalizes each channel."""
 
-    Args:
-        size: The height and width; None disables resizing.
-        interpolates_positions: True if the model must interpolate its position embeddings.
-    """
-
-    size: tuple[int, ...] | None
+    size: tuple[int, ...] | None  # the height and width; None disables resizing
     mean: tuple[float, ...]
     std: tuple[float, ...]
     interpolation: str
-    interpolates_positions: bool = False
+    interpolates_positions: bool = False  # the model must resize its position embeddings
 
     def __call__(self, images: Any) -> Any:
         if self.size not in (None, tuple(images.shape[2:])):

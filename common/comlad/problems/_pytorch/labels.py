@@ -8,6 +8,7 @@ from typing import Any, Self
 
 import numpy as np
 import torch
+from torch import nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
@@ -19,14 +20,7 @@ from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
-from comlad.problems._pytorch.network import (
-    Forward,
-    Replica,
-    checksum,
-    has_embedding_layer,
-    has_layer,
-    run_seeded,
-)
+from comlad.problems._pytorch.network import Forward, Replica, checksum, has_layer, run_seeded
 from comlad.problems._pytorch.objective import TorchObjective, even_slices, joined
 from comlad.problems._scores import scores
 from comlad.problems._subsets import Batch, array_error, class_count, class_weights
@@ -54,7 +48,7 @@ class LabelObjective(TorchObjective):
         if labels.dtype.kind in "iu" and not is_raw:
             self._classes = class_count(labels, data.train.get("classes"))
         if not labels.size:  # a blank sample, on which the loss cannot be tried
-            self._loss = lambda outputs, _: _total(outputs)
+            self._loss = lambda out, _: sum(x.sum() for x in tree_leaves(out) if torch.is_tensor(x))
         self._is_raw, model = is_raw, problem.model
         self._is_own_module = is_reference(model) and not isinstance(problem, Pretrained)
         self._are_images = self.features.ndim in (3, 4) and (
@@ -169,7 +163,6 @@ class LabelObjective(TorchObjective):
         return self._inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
 
     def _inputs(self, features: Vector, device: Any = "cpu") -> Any:
-        """Convert features to the module's input format."""
         # Copy the array: it may be unaligned, which can change floating-point rounding.
         inputs = torch.tensor(features, device=device)
         inputs = inputs / 255 if inputs.dtype == torch.uint8 else inputs.float()
@@ -210,7 +203,8 @@ class LabelObjective(TorchObjective):
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
         first = next((x for x in module.parameters() if x.is_floating_point()), inputs)
         # Embedding indices stay float32: bfloat16 cannot represent most integers above 256.
-        if first.dtype.itemsize == 2 and (inputs.ndim > 2 or not has_embedding_layer(module)):
+        embeds = (isinstance(x, nn.Embedding | nn.EmbeddingBag) for x in module.modules())
+        if first.dtype.itemsize == 2 and (inputs.ndim > 2 or not any(embeds)):
             inputs = inputs.to(first.dtype)
         outputs = module(inputs, **options)
         if isinstance(outputs, Mapping):  # possibly a transformers ModelOutput
@@ -266,11 +260,6 @@ def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) ->
         error.key = key
         raise error
     return loaded_function(name)
-
-
-def _total(outputs: Any) -> Any:
-    """The sum of all values in a module's outputs."""
-    return sum(x.sum() for x in tree_leaves(outputs) if torch.is_tensor(x))
 
 
 def _mixes_samples(module: Any, run: Callable[..., Any], shape: Sequence[int]) -> bool | None:

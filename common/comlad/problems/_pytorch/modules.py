@@ -12,9 +12,8 @@ from comlad.problems._neural_network import setting_error
 
 def mlp(shape: Sequence[int], outputs: int) -> Any:
     """A perceptron with one hidden layer of 100 units."""
-    return nn.Sequential(
-        nn.Flatten(), nn.Linear(prod(shape), 100), nn.ReLU(), nn.Linear(100, outputs)
-    )
+    inputs = prod(shape)
+    return nn.Sequential(nn.Flatten(), nn.Linear(inputs, 100), nn.ReLU(), nn.Linear(100, outputs))
 
 
 def cnn(shape: Sequence[int], outputs: int) -> Any:
@@ -47,7 +46,7 @@ def cnn(shape: Sequence[int], outputs: int) -> Any:
     )
 
 
-def mean_squared_error(outputs: Any, targets: Any) -> Any:
+def mse(outputs: Any, targets: Any) -> Any:
     return F.mse_loss(outputs.reshape(targets.shape), targets)
 
 
@@ -60,8 +59,4 @@ def weighted_cross_entropy(weights: Any, outputs: Any, targets: Any) -> Any:
 
 # Each takes the shape of a sample and the number of outputs.
 MODULES: dict[str, Callable[[Sequence[int], int], Any]] = {"cnn": cnn, "mlp": mlp}
-
-LOSSES: dict[str, Callable[[Any, Any], Any]] = {
-    "cross-entropy": F.cross_entropy,
-    "mse": mean_squared_error,
-}
+LOSSES: dict[str, Callable[..., Any]] = {"cross-entropy": F.cross_entropy, "mse": mse}

@@ -20,11 +20,11 @@ from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, settin
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
-from comlad.process.allocator import MAX_KEPT_BYTES
 from comlad.process.threads import fork_safe_pool, use_torch_threads
 from comlad.tensors import views
 
 logger = logging.getLogger(__name__)
+_warn_once = lru_cache(16)(logger.warning)  # a run builds its module several times
 
 T = TypeVar("T")
 Tensors = Sequence[Any]
@@ -109,8 +109,7 @@ class FlatModule:
         values = []
         for (_, part), empty in zip(views(self._shapes, model), self._no_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
-            is_large = 4 * part.size >= MAX_KEPT_BYTES
-            value = _aligned(part.shape) if is_large else torch.empty(part.shape)
+            value = _aligned(part.shape)
             with np.errstate(over="ignore"):  # if the model diverges
                 value.numpy()[...] = part
             values.append(value.to(empty))
@@ -188,7 +187,9 @@ class FlatModule:
         module.zero_grad()
         self.output_shape = tuple(getattr(example.outputs, "shape", ()))
         if self._untrained:
-            _warn_untrained(self._name, listed(self._untrained))
+            problem = "these trainable parameters got no gradient from a trial batch"
+            fix = "use them in the loss, or freeze them"
+            _warn_once(f"{self._name}: {problem}: {listed(self._untrained)}; {fix}")
         return module.to(self.device)
 
     def _connect_gradients(self, module: Any) -> None:
@@ -227,12 +228,6 @@ def _tracked(value: Any) -> Any:
     return value + value.new_zeros((), requires_grad=True) if is_float else value
 
 
-@lru_cache(16)  # a run builds its module several times
-def _warn_untrained(name: str, parameters: str) -> None:
-    problem = f"these trainable parameters got no gradient from a trial batch: {parameters}"
-    logger.warning("%s: %s; use them in the loss, or freeze them", name, problem)
-
-
 def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
     is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     if is_old and any(x.is_cpu and x.dtype == torch.bfloat16 for x in module.parameters()):
@@ -252,10 +247,6 @@ def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
     parts = list(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)).modules())
     own = {x.__name__ for part in parts for x in type(part).__mro__ if "torch." in x.__module__}
     return own | {getattr(part, "original_name", "") for part in parts}  # of TorchScript
-
-
-def has_embedding_layer(module: Any) -> bool:
-    return any(isinstance(part, _EMBEDDINGS) for part in module.modules())
 
 
 def new_module(name: str, build: Callable[[], Any]) -> Any:

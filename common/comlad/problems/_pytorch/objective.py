@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from copy import copy
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar
 from weakref import WeakValueDictionary
@@ -26,7 +26,7 @@ from comlad.datasets import Arrays, Data
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.huggingface import savable_submodule, save_full_model
+from comlad.problems._pytorch.huggingface import save_full_model
 from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import Batch, SampleObjective
@@ -56,6 +56,7 @@ class TorchObjective(SampleObjective):
     evaluation_every = 10
     evaluation_samples: int | Literal["all"] = 5000
     _MIN_CHUNK = 1
+    _network: FlatModule
     # Set by `with_buffers`: the buffers, and those of each subset after its latest gradient.
     _buffers: Vector | None = None
     _trained: dict[int, Vector] | None = None
@@ -80,11 +81,9 @@ class TorchObjective(SampleObjective):
 
         key = problem, is_reference(name) and loaded_function(name), shape, self._classes
         shared: Any = _networks if isinstance(problem, Pretrained) else {}
-        network: FlatModule = shared.get(key) or FlatModule(
-            problem, self._build, trial, self._check
-        )
-        shared[key] = network
-        self._network, self._activations = network, max(network.activations / 2 * ratio, 1)
+        network = shared.get(key) or FlatModule(problem, self._build, trial, self._check)
+        self._network = shared[key] = network
+        self._activations: float = max(network.activations / 2 * ratio, 1)
         fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
         self._chunk = problem.micro_batch or max(fitting, self._MIN_CHUNK)
         self.draws_randomly = network.draws[True]
@@ -124,7 +123,7 @@ class TorchObjective(SampleObjective):
         if not len(buffers):
             return self
         own = copy(self)
-        own._buffers, own._trained, own._terms_per_sample = buffers, {}, self._terms_per_sample
+        own._buffers, own._trained = buffers, {}
         return own
 
     def trained_buffers(self) -> Vector | None:
@@ -163,18 +162,18 @@ class TorchObjective(SampleObjective):
         return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
 
     def export(self, model: Vector, directory: Path) -> bool:
+        """Save the transformers or peft submodule that contains all trained parameters, if any."""
         with self._evaluating(model) as replica:
-            if (part := savable_submodule(replica.module)) is not None:
-                save_full_model(part, directory)
-        return part is not None
+            for part in replica.module.modules():
+                trained = sum(parameter.requires_grad for parameter in part.parameters())
+                if hasattr(part, "save_pretrained") and trained == len(replica.parameters):
+                    save_full_model(part, directory)
+                    return True
+        return False
 
     def _evaluating(self, model: Vector) -> AbstractContextManager[Replica]:
         values = self._network.values(model)
         return self._network.replica(values, training=False, buffers=self._buffers)
-
-    @cached_property
-    def _terms_per_sample(self) -> list[float]:
-        return [self._terms(x) / max(len(x), 1) for x in np.split(self.labels, self._starts[1:-1])]
 
     def _write_gradient(self, replica: Replica, subset: int, chosen: Indices, row: Vector) -> None:
         """Write the minibatch gradient of f_k on the chosen samples to `row`."""
@@ -182,6 +181,8 @@ class TorchObjective(SampleObjective):
             row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
+        labels = self.labels[self._starts[subset] : self._starts[subset + 1]]
+        terms_per_sample = self._terms(labels) / max(len(labels), 1)
         for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
             batch = self.features[members], self.labels[members]
@@ -192,7 +193,7 @@ class TorchObjective(SampleObjective):
                 self._apply(lambda result: result.loss().backward(), replica, batch, key)
             else:
                 self._apply(lambda result: result.loss(), replica, batch, key).backward()
-            factor = scale * self._terms(batch[1]) / self._terms_per_sample[subset]
+            factor = scale * self._terms(batch[1]) / terms_per_sample
             # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
             for part, parameter in zip(parts, replica.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad

@@ -16,12 +16,7 @@ from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
-from comlad.problems._pytorch.huggingface import (
-    load_module,
-    load_tokenizer,
-    save_adapter,
-    with_lora,
-)
+from comlad.problems._pytorch.huggingface import load_module, load_tokenizer, with_lora
 from comlad.problems._pytorch.network import Forward
 from comlad.problems._pytorch.objective import TorchObjective, joined
 from comlad.problems._scores import HELD_OUT_LOSS
@@ -32,17 +27,11 @@ _EXAMPLE_LENGTH = 4
 
 
 class _Traits(NamedTuple):
-    """The properties of a module, found by test runs.
+    """The properties of a module, found by test runs."""
 
-    Args:
-        ids: The number of token ids that it accepts.
-        shifts: True if position i − 1 predicts label i, so that the first label is unused.
-        looks_ahead: True if logits depend on later tokens.
-    """
-
-    ids: int
-    shifts: bool
-    looks_ahead: bool
+    ids: int  # the number of token ids that it accepts
+    shifts: bool  # position i − 1 predicts label i, so the first label is unused
+    looks_ahead: bool  # logits depend on later tokens
 
 
 class TokenObjective(TorchObjective):
@@ -66,11 +55,6 @@ class TokenObjective(TorchObjective):
     def with_flipped_labels(self) -> Self:
         flipped = self._vocabulary - 1 - self.labels
         return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
-
-    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
-        changed = super().with_samples(rows, features, labels)
-        vars(changed).pop("_terms_per_sample", None)
-        return changed
 
     def token_ids(self, key: str, text: str | Sequence[int]) -> Indices:
         """Tokenize the `key` of a backdoor trigger; raises ConfigError if it does not fit."""
@@ -127,7 +111,10 @@ class TokenObjective(TorchObjective):
         # An adapter refers to its base model by name, which a model from a function lacks.
         if problem.lora and not is_reference(problem.model):
             with self._evaluating(model) as replica:
-                save_adapter(replica.module, problem, directory)
+                config = replica.module.peft_config["default"]
+                config.base_model_name_or_path, config.revision = problem.model, problem.revision
+                replica.module.save_pretrained(directory, save_embedding_layers=False)
+            (directory / "README.md").unlink(missing_ok=True)  # a template that leaks a local path
         elif not super().export(model, directory):
             return False
         if (tokenizer := load_tokenizer(problem)) is not None:
