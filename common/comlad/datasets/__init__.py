@@ -1,15 +1,7 @@
 """Datasets: read samples from files, packages and functions, and split them into subsets."""
 
 from comlad.datasets._array_files import read_arrays
-from comlad.datasets._data import (
-    Arrays,
-    Data,
-    describe_data,
-    sample_data,
-    select_subsets,
-    with_copies,
-    without_copies,
-)
+from comlad.datasets._data import Arrays, Data, select_subsets
 from comlad.datasets._device_data import (
     described_encoding,
     device_arrays,
@@ -49,7 +41,6 @@ __all__ = [
     "Samples",
     "Scales",
     "data_error",
-    "describe_data",
     "described_encoding",
     "device_arrays",
     "device_column_warnings",
@@ -70,14 +61,11 @@ __all__ = [
     "read_test_samples",
     "read_tokens",
     "regression_hint",
-    "sample_data",
     "scale_warnings",
     "select_subsets",
     "source_files",
     "states_samples_at_join",
     "weights_by_samples",
     "with_common_scales",
-    "with_copies",
     "with_test_scales",
-    "without_copies",
 ]

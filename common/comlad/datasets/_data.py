@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeGuard
+from typing import Any, Self, TypeGuard
 
 import numpy as np
 from numpy.random import Generator
@@ -50,56 +50,83 @@ class Data:
         is_split = "sizes" in self.train and bool(np.any(self.train.get("classes", 1)))
         return is_split and _are_classes(self.train.get("labels"))
 
+    def with_copies(self, subsets: Collection[int], rng: Generator) -> Self:
+        """Insert subsets of average size at these indices, drawn from all training samples."""
+        sizes = self.train["sizes"].astype(np.int64)
+        total, size, copies = int(sizes.sum()), round(sizes.mean()), sorted(subsets)
+        members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
+        for subset in copies:
+            members.insert(subset, _draw(total, size, rng))
+        train = _samples_of(self.train, np.concatenate(members))
+        train["sizes"] = np.array([len(each) for each in members], np.int64)
+        if "scales" in train:
+            positions = copies - np.arange(len(copies))
+            train["scales"] = np.insert(train["scales"], positions, 1 / size)
+        return replace(self, train=train, copies=tuple(copies))
 
-def with_copies(data: Data, subsets: Collection[int], rng: Generator) -> Data:
-    """Insert subsets of average size at these indices, each drawn from all training samples."""
-    sizes = data.train["sizes"].astype(np.int64)
-    total, size, copies = int(sizes.sum()), round(sizes.mean()), sorted(subsets)
-    members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
-    for subset in copies:
-        members.insert(subset, _draw(total, size, rng))
-    train = _samples_of(data.train, np.concatenate(members))
-    train["sizes"] = np.array([len(each) for each in members], np.int64)
-    if "scales" in train:
-        train["scales"] = np.insert(train["scales"], copies - np.arange(len(copies)), 1 / size)
-    return replace(data, train=train, copies=tuple(copies))
+    def without_copies(self) -> Self:
+        """Undo `with_copies`."""
+        if not self.copies:
+            return self
+        sizes = self.train["sizes"].astype(np.int64)
+        kept = ~np.isin(np.arange(len(sizes)), self.copies)
+        train = _samples_of(self.train, np.repeat(kept, sizes))
+        train |= {name: train[name][kept] for name in ("sizes", "scales") if name in train}
+        return replace(self, train=train, copies=())
 
+    def sampled(self, count: int, rng: Generator) -> Self:
+        """Draw up to `count` training and `count` held-out samples, for faster evaluation.
 
-def without_copies(data: Data) -> Data:
-    """Undo `with_copies`."""
-    if not data.copies:
-        return data
-    sizes = data.train["sizes"].astype(np.int64)
-    kept = ~np.isin(np.arange(len(sizes)), data.copies)
-    train = _samples_of(data.train, np.repeat(kept, sizes))
-    train |= {name: train[name][kept] for name in ("sizes", "scales") if name in train}
-    return replace(data, train=train, copies=())
+        The number of subsets stays the same, but some may become empty.
+        """
+        if "sizes" not in self.train:
+            return self
+        sizes = self.train["sizes"].astype(np.intp)
+        chosen = _draw(int(sizes.sum()), count, rng)
+        labels = self.train.get("labels")
+        # Problems derive the number of classes from the highest label.
+        if _are_classes(labels) and labels[chosen].max() < labels.max():
+            chosen[-1] = labels.argmax()
+            chosen.sort()
+        subset_of = np.searchsorted(np.cumsum(sizes), chosen, "right")
+        train = _samples_of(self.train, chosen)
+        train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
+        if not self.held_out:
+            return replace(self, train=train)
+        if labels is not None and labels is self.held_out.get("labels"):  # see `evaluation_data`
+            held_out = {name: train[name] for name in self.held_out}
+        else:
+            chosen = _draw(len(next(iter(self.held_out.values()))), count, rng)
+            held_out = {name: array[chosen] for name, array in self.held_out.items()}
+        return replace(self, train=train, held_out=held_out)
 
+    def describe(self, holders: str = "") -> str | None:
+        """Summarize the data in one line; None for data without samples.
 
-def sample_data(data: Data, count: int, rng: Generator) -> Data:
-    """Draw up to `count` training samples and `count` held-out samples, for faster evaluation.
-
-    The number of subsets stays the same, but some may become empty.
-    """
-    if "sizes" not in data.train:
-        return data
-    sizes = data.train["sizes"].astype(np.intp)
-    chosen = _draw(int(sizes.sum()), count, rng)
-    labels = data.train.get("labels")
-    # Problems derive the number of classes from the highest label.
-    if _are_classes(labels) and labels[chosen].max() < labels.max():
-        chosen[-1] = labels.argmax()
-        chosen.sort()
-    subset_of = np.searchsorted(np.cumsum(sizes), chosen, "right")
-    train = _samples_of(data.train, chosen)
-    train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
-    if not data.held_out:
-        return replace(data, train=train)
-    if labels is not None and labels is data.held_out.get("labels"):  # see `evaluation_data`
-        return replace(data, train=train, held_out={name: train[name] for name in data.held_out})
-    chosen = _draw(len(next(iter(data.held_out.values()))), count, rng)
-    held_out = {name: array[chosen] for name, array in data.held_out.items()}
-    return replace(data, train=train, held_out=held_out)
+        For example "60,000 samples of 10 classes in 13 subsets: 310 to 9,120 samples, 2 to 10
+        classes each; 10,000 test samples". `holders` describes which devices have the subsets.
+        """
+        test = self.held_out
+        tests = f"; {_count(len(test['labels']), 'test sample')}" if test else ""
+        if not self.train:
+            return f"each device has its own{tests}"
+        if not {"labels", "sizes"} <= self.train.keys():
+            return None
+        train = self.without_copies().train
+        labels, sizes = train["labels"], train["sizes"].astype(np.intp)
+        text, each = _count(len(labels), "sample"), _range(sizes, "sample")
+        if self.has_classes:
+            codes = np.unique(labels, return_inverse=True)[1]
+            classes = int(codes.max()) + 1
+            text += f" of {_count(classes, 'class')}"
+            present = np.unique(np.repeat(np.arange(len(sizes)), sizes) * classes + codes)
+            each += ", " + _range(np.bincount(present // classes, minlength=len(sizes)), "class")
+        elif labels.ndim == 2 and train["features"].dtype == np.int64:
+            text += f" of up to {labels.shape[1]} tokens"
+        if len(sizes) > 1:
+            text += f" in {len(sizes)} subsets: {each} each"
+            text += f"; {holders}" if holders else ""
+        return text + tests
 
 
 def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.float64]) -> Arrays:
@@ -136,34 +163,6 @@ def _draw(samples: int, count: int, rng: Generator) -> NDArray[np.int64]:
     if count >= samples:
         return np.arange(samples)
     return np.sort(rng.choice(samples, count, replace=False, shuffle=False))
-
-
-def describe_data(data: Data, holders: str = "") -> str | None:
-    """Summarize the data in one line; None for data without samples.
-
-    For example "60,000 samples of 10 classes in 13 subsets: 310 to 9,120 samples, 2 to 10 classes
-    each; 10,000 test samples". `holders` describes how subsets are assigned to devices.
-    """
-    tests = f"; {_count(len(data.held_out['labels']), 'test sample')}" if data.held_out else ""
-    if not data.train:
-        return f"each device has its own{tests}"
-    if not {"labels", "sizes"} <= data.train.keys():
-        return None
-    train = without_copies(data).train
-    labels, sizes = train["labels"], train["sizes"].astype(np.intp)
-    text, each = _count(len(labels), "sample"), _range(sizes, "sample")
-    if data.has_classes:
-        codes = np.unique(labels, return_inverse=True)[1]
-        classes = int(codes.max()) + 1
-        text += f" of {_count(classes, 'class')}"
-        present = np.unique(np.repeat(np.arange(len(sizes)), sizes) * classes + codes)
-        each += f", {_range(np.bincount(present // classes, minlength=len(sizes)), 'class')}"
-    elif labels.ndim == 2 and train["features"].dtype == np.int64:
-        text += f" of up to {labels.shape[1]} tokens"
-    if len(sizes) > 1:
-        text += f" in {len(sizes)} subsets: {each} each"
-        text += f"; {holders}" if holders else ""
-    return text + tests
 
 
 def _range(counts: NDArray[np.intp], noun: str) -> str:

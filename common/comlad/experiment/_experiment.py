@@ -11,7 +11,7 @@ from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
-from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples, with_copies
+from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.engine import AttackOptions, Devices, byzantine_devices
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
@@ -172,7 +172,7 @@ class Experiment:
         byzantine = byzantine_devices(devices, self.seed)
         data = problem.load(devices.count - len(byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
-        return with_copies(data, byzantine, run_generator(seed, Stream.COPIES))
+        return data.with_copies(byzantine, run_generator(seed, Stream.COPIES))
 
     def _check_tolerance(self) -> None:
         """Check that the aggregator and the gradient code withstand f Byzantine devices."""

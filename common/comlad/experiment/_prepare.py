@@ -21,7 +21,7 @@ from comlad.compression import (
     preserved_structure,
 )
 from comlad.config import error_context, require, unknown
-from comlad.datasets import is_on_devices, without_copies
+from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import CompressionBounds
 from comlad.experiment._custom_components import check_custom_components
@@ -70,7 +70,7 @@ def prepare(experiment: Experiment) -> Prepared:
         with error_context("[step]"):
             step = step.resolved(experiment.rounds)
     evaluation = experiment.evaluation.resolved(objective)
-    distinct = without_copies(shown)  # the loss counts each sample once
+    distinct = shown.without_copies()  # the loss counts each sample once
     whole = objective if distinct is shown else problem.objective(distinct)
     with error_context("[evaluation]"):
         evaluated = evaluation.objective(problem, distinct, whole, experiment.seed)

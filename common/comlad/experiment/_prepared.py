@@ -8,7 +8,7 @@ import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
-from comlad.datasets import describe_data, select_subsets
+from comlad.datasets import select_subsets
 from comlad.engine import (
     DeviceGroup,
     Roster,
@@ -170,7 +170,7 @@ class Prepared(Loaded):
             holders += ", including the attackers" * bool(self.experiment.devices.byzantine_count)
         else:
             holders = f"each device gets {subsets} per round" + ", at random" * (tasks == "redrawn")
-        return describe_data(self.all_data, holders)
+        return self.all_data.describe(holders)
 
     def describe_privacy(self) -> list[str]:
         """Describe the guarantees of the run's features and their cost, in a few lines."""

@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from comlad.config import PositiveInt, Validated, require
-from comlad.datasets import sample_data
 from comlad.engine import RoundPlan, ServerState
 from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Problem, Trigger
@@ -98,4 +97,4 @@ class Evaluation(Validated):
         if max(counts) <= self.samples:
             return whole
         rng = run_generator(seed, Stream.EVALUATION)
-        return problem.objective(sample_data(data, self.samples, rng))
+        return problem.objective(data.sampled(self.samples, rng))

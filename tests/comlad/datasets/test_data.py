@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.datasets import Data, SampleData, describe_data, sample_data
+from comlad.datasets import Data, SampleData
 from comlad.problems import PROBLEMS
 
 PRETRAINED = "language-model", "vision"  # their default models are large
@@ -12,7 +12,7 @@ NETWORK = pytest.param("torch", marks=pytest.mark.torch)
 def test_a_sample_has_as_many_subsets_and_fewer_samples() -> None:
     data = SampleData().load(10, 0)
 
-    few = sample_data(data, 50, fresh_rng())
+    few = data.sampled(50, fresh_rng())
 
     assert few.train["features"].shape == (50, 8, 8)
     assert few.train["sizes"].shape == (10,)
@@ -28,7 +28,7 @@ def test_a_sample_keeps_the_number_of_classes() -> None:
     data = Data({"features": labels[:, None], "labels": labels, "sizes": np.array([2, 4])})
 
     for seed in range(10):
-        few = sample_data(data, 2, fresh_rng(seed))
+        few = data.sampled(2, fresh_rng(seed))
 
         assert few.train["labels"].max() == 5
 
@@ -37,13 +37,13 @@ def test_a_sample_of_real_targets_need_not_have_the_largest() -> None:
     targets = np.append(np.zeros(99), 1e6)
     data = Data({"features": targets[:, None], "labels": targets, "sizes": np.array([100])})
 
-    assert sample_data(data, 2, fresh_rng()).train["labels"].tolist() == [0, 0]
+    assert data.sampled(2, fresh_rng()).train["labels"].tolist() == [0, 0]
 
 
 def test_a_sample_of_all_is_the_data() -> None:
     data = SampleData().load(3, 0)
 
-    everything = sample_data(data, 10_000, fresh_rng())
+    everything = data.sampled(10_000, fresh_rng())
 
     for name, array in data.train.items():
         assert everything.train[name].tobytes() == array.tobytes()
@@ -56,7 +56,7 @@ def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     problem = PROBLEMS.read({"kind": kind})
     data = problem.load(5, 0)
 
-    few = problem.objective(sample_data(data, 40, fresh_rng()))
+    few = problem.objective(data.sampled(40, fresh_rng()))
 
     objective = problem.objective(data)
     model = np.zeros(objective.dimension)
@@ -83,8 +83,8 @@ def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     ],
 )
 def test_description_has_samples_and_classes(subsets: int, holders: str, expected: str) -> None:
-    assert describe_data(SampleData().load(subsets, 0), holders) == expected
+    assert SampleData().load(subsets, 0).describe(holders) == expected
 
 
 def test_data_without_samples_has_no_description() -> None:
-    assert describe_data(PROBLEMS.read({"kind": "quadratic"}).load(3, 0)) is None
+    assert PROBLEMS.read({"kind": "quadratic"}).load(3, 0).describe() is None
