@@ -17,7 +17,7 @@ from comlad.attacks import ATTACKS
 from comlad.engine import device_messages, plan_round
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
-from comlad.problems._logistic_regression import SoftmaxObjective
+from comlad.problems._regression import SoftmaxObjective
 
 pytestmark = pytest.mark.integration
 

@@ -3,9 +3,7 @@
 from comlad.config import Registry
 from comlad.datasets import Arrays, Data
 from comlad.problems._external import External, ExternalObjective
-from comlad.problems._least_squares import LeastSquares, LinearRegression, RidgeRegression
 from comlad.problems._linear_models import clipped_sum
-from comlad.problems._logistic_regression import LogisticRegression, SoftmaxRegression
 from comlad.problems._network_kinds import LanguageModel, Torch, Vision
 from comlad.problems._neural_network import NeuralNetwork
 from comlad.problems._pretrained import Pretrained
@@ -21,9 +19,10 @@ from comlad.problems._protocol import (
     Problem,
     ScaledObjective,
 )
-from comlad.problems._quadratic import Quadratic
+from comlad.problems._regression import LogisticRegression, RidgeRegression, SoftmaxRegression
 from comlad.problems._rounding import rounding_bound
 from comlad.problems._scores import recalls, scores
+from comlad.problems._synthetic import LeastSquares, LinearRegression, Quadratic
 from comlad.problems._trigger import Trigger
 
 __all__ = [

@@ -117,6 +117,17 @@ class LinearModelObjective(SampleObjective):
         return gradients
 
 
+class LeastSquaresObjective(LinearModelObjective):
+    """f_k(x) = s_k Σ_{D_k} (<x, z_j> − y_j)² / 2 + λ ‖x‖² / 2."""
+
+    def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
+        products -= self.labels[members]
+        return products
+
+    def _mean_loss(self, products: Floats, labels: Vector) -> float:
+        return float(((products - labels) ** 2).mean() / 2)
+
+
 def row_products(rows: Floats, model: Floats) -> Floats:
     """The dot product of each row with the model, bitwise independent of the other rows."""
     # With @ or einsum, rounding would depend on the number of rows: BLAS processes rows in groups,

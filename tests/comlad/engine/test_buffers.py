@@ -16,8 +16,8 @@ from comlad.engine import ServerState
 from comlad.errors import MessageError
 from comlad.estimators import Vector
 from comlad.experiment import Prepared
-from comlad.problems._logistic_regression import SoftmaxObjective
 from comlad.problems._protocol import Indices
+from comlad.problems._regression import SoftmaxObjective
 from comlad.runs import RoundRecord
 from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb

@@ -4,7 +4,7 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.datasets import Data
-from comlad.problems._least_squares import LeastSquaresObjective
+from comlad.problems._linear_models import LeastSquaresObjective
 
 SIZES = np.array([3, 1, 5, 2])
 OFFSETS = np.array([0, 3, 4, 9])

@@ -1,4 +1,4 @@
-"""Logistic regression: binary, with a convex or a non-convex regularizer, and multinomial."""
+"""Linear models on samples: ridge, logistic and softmax regression."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -8,9 +8,47 @@ import numpy as np
 
 from comlad.config import NonNegativeFloat, require
 from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, listed, regression_hint
-from comlad.problems._linear_models import LinearModelObjective, float_features
+from comlad.problems._linear_models import (
+    LeastSquaresObjective,
+    LinearModelObjective,
+    float_features,
+)
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._subsets import array_error, class_count, class_weights
+
+
+@dataclass(frozen=True, slots=True)
+class RidgeRegression(SampleData):
+    """Linear regression with a bias and an optional L2 penalty.
+
+    Each sample z gets a constant feature of 1, and the labels y are standardized. With m_k samples
+    in subset k and the default `weights`,
+
+        f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
+
+    The reported loss is the mean of the f_k. With P standardized features, gradient descent
+    converges for every learning rate below 2 / (P + λ). Larger rates work if the features are
+    weakly correlated.
+
+    Args:
+        regularization: λ; 0 gives ordinary least squares.
+    """
+
+    data: str = "diabetes"
+    regularization: NonNegativeFloat = 0.0
+
+    def is_regression(self) -> bool:
+        return True
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        rows = arrays["features"].reshape(len(arrays["features"]), -1)
+        return {**arrays, "features": float_features(rows, bias=True)[:]}
+
+    def coefficients(self, model: Floats, features: int) -> Floats:
+        return model.reshape(features + 1, 1)
+
+    def objective(self, data: Data) -> LeastSquaresObjective:
+        return LeastSquaresObjective(data, self.regularization)
 
 
 @dataclass(frozen=True, slots=True)
