@@ -1,7 +1,7 @@
 """Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.random import Generator
@@ -11,21 +11,26 @@ from comlad.datasets._data import Data
 from comlad.datasets._samples import Array, Samples
 from comlad.errors import ConfigError
 
-if TYPE_CHECKING:
-    from comlad.datasets._sample_data import SampleData
-
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
 _DIRICHLET_DRAWS = 100
 _RANGES = 10  # regression targets are binned into this many classes
 
 
-def split_samples(
-    samples: Samples, subsets: int, rng: Generator, split: SplitKind, settings: "SampleData"
-) -> Data:
+class Split(NamedTuple):
+    """The settings of a split, as `SampleData` describes them."""
+
+    kind: SplitKind
+    alpha: float
+    similarity: float
+    held_out: float
+    sizes: Sequence[int] | None
+
+
+def split_samples(samples: Samples, subsets: int, rng: Generator, settings: Split) -> Data:
     """Hold out samples unless there is a test set, and split the rest."""
-    labels, held_out = samples.labels, 0 if samples.test else settings.held_out_fraction
-    alpha, similarity, sizes = settings.alpha, settings.similarity, settings.sizes
+    split, alpha, similarity, held_out, sizes = settings
+    labels, held_out = samples.labels, 0 if samples.test else held_out
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
     order = rng.permutation(len(labels))
