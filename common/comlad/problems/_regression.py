@@ -1,4 +1,4 @@
-"""Logistic regression: binary, with a convex or a non-convex regularizer, and multinomial."""
+"""Linear models on samples: ridge, logistic and softmax regression."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -7,23 +7,48 @@ from typing import ClassVar, Literal, Self
 import numpy as np
 
 from comlad.config import NonNegativeFloat, require
-from comlad.datasets import (
-    REGRESSION_HINT,
-    Arrays,
-    Data,
-    SampleData,
-    Samples,
-    data_error,
-    listed,
-    look_like_regression,
-)
+from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, listed, regression_hint
 from comlad.problems._linear_models import (
+    LeastSquaresObjective,
     LinearModelObjective,
-    RegularizedObjective,
     float_features,
 )
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._subsets import array_error, class_count, class_weights
+
+
+@dataclass(frozen=True, slots=True)
+class RidgeRegression(SampleData):
+    """Linear regression with a bias and an optional L2 penalty.
+
+    Each sample z gets a constant feature of 1, and the labels y are standardized. With m_k samples
+    in subset k and the default `weights`,
+
+        f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
+
+    The reported loss is the mean of the f_k. With P standardized features, gradient descent
+    converges for every learning rate below 2 / (P + λ). Larger rates work if the features are
+    weakly correlated.
+
+    Args:
+        regularization: λ; 0 gives ordinary least squares.
+    """
+
+    data: str = "diabetes"
+    regularization: NonNegativeFloat = 0.0
+
+    def is_regression(self) -> bool:
+        return True
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        rows = arrays["features"].reshape(len(arrays["features"]), -1)
+        return {**arrays, "features": float_features(rows, bias=True)[:]}
+
+    def coefficients(self, model: Floats, features: int) -> Floats:
+        return model.reshape(features + 1, 1)
+
+    def objective(self, data: Data) -> LeastSquaresObjective:
+        return LeastSquaresObjective(data, self.regularization)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +90,11 @@ class LogisticRegression(SampleData):
             require(len(labels) == 2, "classes", self.classes, "must specify exactly two classes")
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
-        if self.data == "digits" and self.standardize is None:
-            return True
-        return SampleData.standardizes(self, shape)
+        is_digits = self.data == "digits" and self.standardize is None
+        return is_digits or SampleData.standardizes(self, shape)
 
-    def read(self) -> Samples:
-        samples = SampleData.read(self)
+    def read(self, subsets: int) -> Samples:
+        samples = SampleData.read(self, subsets)
         if self.data != "digits":
             return samples
         return replace(samples, labels=np.where(samples.labels % 2, "odd", "even"))
@@ -79,11 +103,9 @@ class LogisticRegression(SampleData):
         classes = SampleData.classes_of(self, source, labels) or ()
         if len(classes) == 2:
             return classes
-        fix = 'use kind = "softmax-regression" for more classes'
+        fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
         if len(classes) == 1:
             fix = "list both with classes = [...]"
-        elif look_like_regression(classes):
-            fix = REGRESSION_HINT
         problem = f"logistic regression requires two classes, but found {len(classes)}"
         raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
 
@@ -107,7 +129,7 @@ class LogisticRegression(SampleData):
         return LogisticObjective(self, data)
 
 
-class LogisticObjective(RegularizedObjective):
+class LogisticObjective(LinearModelObjective):
     """f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x), for labels y of −1 and 1."""
 
     def __init__(self, problem: LogisticRegression, data: Data) -> None:
@@ -123,10 +145,7 @@ class LogisticObjective(RegularizedObjective):
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
         labels = self.labels[members]
-        products *= labels
-        derivatives = np.exp(-np.logaddexp(0, products))
-        derivatives *= -labels
-        return self._weighted(derivatives, labels)
+        return self._weighted(-labels * np.exp(-np.logaddexp(0, labels * products)), labels)
 
     def _mean_loss(self, products: Floats, labels: Vector) -> float:
         return float(self._weighted(np.logaddexp(0, -labels * products), labels).mean())
@@ -151,9 +170,9 @@ class LogisticObjective(RegularizedObjective):
     def regularizer_gradient(self, model: Floats) -> Floats:
         """λx, or 2λx/(1 + x²)² without overflow."""
         if self.is_convex:
-            return self._weight * model
+            return super().regularizer_gradient(model)
         factors = 1 / np.hypot(1, model)
-        return self._weight * (2 * (model * factors) * (factors * factors * factors))
+        return self._regularization * (2 * (model * factors) * (factors * factors * factors))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,287 @@
+"""Synthetic problems, which generate their data from a seed and have a known structure."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import PurePath
+from typing import Annotated, ClassVar
+
+import numpy as np
+from numpy.random import Generator, Philox, SeedSequence
+
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
+from comlad.datasets import Data, read_arrays
+from comlad.errors import ConfigError
+from comlad.problems._linear_models import LeastSquaresObjective, clipped_sum, row_products
+from comlad.problems._protocol import Floats, Indices, Objective
+from comlad.problems._subsets import array_error, required_arrays
+from comlad.rng import Stream, run_generator
+
+# The number of a quadratic's coordinates to process at once, so that they fit in the cache.
+_BLOCK = 8192
+
+
+@dataclass(frozen=True, slots=True)
+class LeastSquares(Validated):
+    """Over-parameterized least squares, a Polyak-Łojasiewicz (PŁ) problem with minimum 0.
+
+    There are m < Q samples z_j ~ N(0, 1/Q)^Q. Subset D_k has the targets y_j = <z_j, x_k>, where
+    x_k = x* + σ N(0, 1)^Q and x* ~ N(0, 1)^Q. Its loss is
+    f_k(x) = (N/m) Σ_{D_k} (<x, z_j> − y_j)² / 2. The reported loss G is the mean of the f_k.
+
+    Let Z be the matrix with rows z_j. Since Q > m, the rows are almost surely linearly independent,
+    so Zx = y has solutions and min G = 0. Let µ = λ_min(ZZᵀ)/m and L = λ_max(ZZᵀ)/m. Then G is
+    L-smooth and satisfies the PŁ condition
+
+        ‖∇G(x)‖² / 2 ≥ µ (G(x) − min G).
+
+    G is not strongly convex, since it is constant along the kernel of Z (Karimi, Nutini & Schmidt,
+    ECML-PKDD 2016, Section 2.3). With the default m and Q, µ ≈ 0.09/m and L ≈ 2.9/m.
+
+    Args:
+        samples: m, the number of samples. They are divided evenly, at least one per subset.
+        dimension: Q, the number of parameters; must exceed m.
+        heterogeneity: σ, the distance of the subsets' solutions x_k from x*.
+        shared: Give every subset all m samples, so that all f_k are equal; µ and L do not change.
+        data_seed: The seed of the data (default: the run's seed).
+    """
+
+    samples: PositiveInt32 = 200
+    dimension: PositiveInt32 = 400
+    heterogeneity: NonNegativeFloat = 0.3
+    shared: bool = False
+    data_seed: NonNegativeInt | None = None
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        requirement = f"must be greater than samples ({self.samples})"
+        require(self.dimension > self.samples, "dimension", self.dimension, requirement)
+
+    def load(self, subsets: int, seed: int) -> Data:
+        requirement = f"must be at least the number of devices ({subsets})"
+        require(self.shared or self.samples >= subsets, "samples", self.samples, requirement)
+        rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
+        features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
+        center = rng.normal(0, 1, self.dimension)
+        solutions = center + self.heterogeneity * rng.normal(0, 1, (subsets, self.dimension))
+        subset_of = np.arange(self.samples) * subsets // self.samples
+        targets = (features * solutions[subset_of]).sum(axis=1)
+        if self.shared:
+            features, targets = np.tile(features, (subsets, 1)), np.tile(targets, subsets)
+            subset_of = np.repeat(np.arange(subsets), self.samples)
+        sizes = np.bincount(subset_of, minlength=subsets)
+        return Data({"features": features, "targets": targets, "sizes": sizes})
+
+    def objective(self, data: Data) -> LeastSquaresObjective:
+        (targets,) = required_arrays(data.train, "targets")
+        return LeastSquaresObjective(Data({**data.train, "labels": targets}))
+
+
+@dataclass(frozen=True, slots=True)
+class LinearRegression(Validated):
+    """Linear regression with one sample per subset (LAD, Section VII, eq. 37).
+
+    f_k(x) = (<x, z_k> − y_k)² / 2 with z_k ~ N(0, 100)^Q, y_k ~ N(<z_k, x_k>, 1) and
+    x_k ~ N(0, 1 + k σ_H)^Q for k = 1..N. Here N(a, b) is a normal distribution with variance b. The
+    reported loss F(x) is the sum of the f_k.
+
+    Args:
+        dimension: Q, the number of parameters; ignored if `arrays` is set.
+        heterogeneity: σ_H, which controls how much the subsets differ.
+        data_seed: The seed of the data (default: the run's seed).
+        arrays: An .npz file with `features` (N, Q) and `targets` (N,) that replaces the random
+            data.
+    """
+
+    # This problem generates its data, so point users with a table to ridge regression.
+    RENAMED: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("data", "label"), 'a key of kind = "ridge-regression"'
+    )
+
+    dimension: PositiveInt32 = 100
+    heterogeneity: NonNegativeFloat = 0.3
+    data_seed: NonNegativeInt | None = None
+    arrays: str | None = None
+
+    def resolve_paths(self, directory: PurePath) -> "LinearRegression":
+        return replace(self, arrays=self.arrays and str(directory / self.arrays))
+
+    def load(self, subsets: int, seed: int) -> Data:
+        if self.arrays is not None:
+            return Data(_read_arrays(self.arrays, subsets))
+        rng = np.random.default_rng(seed if self.data_seed is None else self.data_seed)
+        features = rng.normal(0, 10, (subsets, self.dimension))
+        deviations = np.sqrt(1 + self.heterogeneity * np.arange(1, subsets + 1))
+        models = rng.normal(0, 1, (subsets, self.dimension)) * deviations[:, None]
+        targets = (features * models).sum(1) + rng.normal(0, 1, subsets)
+        return Data({"features": features, "targets": targets})
+
+    def objective(self, data: Data) -> "LinearRegressionObjective":
+        return LinearRegressionObjective(data)
+
+
+class LinearRegressionObjective(LeastSquaresObjective):
+    """f_k(x) = (<x, z_k> − y_k)² / 2, or 0 for the subsets that this process lacks."""
+
+    def __init__(self, data: Data) -> None:
+        features, targets = required_arrays(data.train, "features", "targets")
+        sizes = data.train.get("sizes", np.ones(targets.size, np.intp))
+        train = {"features": features.astype(np.float64), "labels": targets, "sizes": sizes}
+        super().__init__(Data({**train, "scales": np.ones(sizes.size)}))
+        if self.sizes.max() > 1:
+            raise array_error("sizes", "must contain only ones and zeros")
+        self._rows = self._starts[1:] - 1  # of each subset's sample
+
+    def gradients(self, model: Floats, subsets: Indices) -> Floats:
+        rows: Floats = self.features.take(members := self._rows[subsets], axis=0)
+        rows *= ((row_products(rows, model) - self.labels[members]) * self.sizes[subsets])[:, None]
+        return rows
+
+    def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices) -> Floats:
+        # One row at a time, so that it stays in the cache and is not copied.
+        result = np.empty((len(subsets), len(coordinates)))
+        for gradient, subset in zip(result, subsets.tolist(), strict=True):
+            row = self.features[member := self._rows[subset]]
+            (residual,) = row_products(row[None], model) - self.labels[member]
+            np.multiply(row.take(coordinates), residual * self.sizes[subset], out=gradient)
+        return result
+
+    def sampled_gradients(
+        self, model: Floats, subsets: Indices, samples: Sequence[Indices]
+    ) -> Floats:
+        return self.gradients(model, subsets)  # a subset has only one sample
+
+    def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
+        rows = self.gradients(model, subsets)
+        for row, clip in zip(rows, clips[self._rows[subsets], None], strict=True):
+            row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
+        return rows
+
+    def loss(self, model: Floats) -> float:
+        return float(((row_products(self.features, model) - self.labels) ** 2).sum() / 2)
+
+
+def _read_arrays(path: str, subsets: int) -> dict[str, Floats]:
+    try:
+        arrays = read_arrays(path, ("features", "targets"))[1]
+    except ConfigError as error:
+        raise ConfigError(str(error), key="arrays", code=error.code) from error
+    for name in ("features", "targets"):
+        array = arrays.get(name, np.empty(0))
+        is_finite = array.dtype.kind in "iuf" and np.isfinite(array).all()
+        if not is_finite or array.shape[:1] != (subsets,):
+            expected = f"finite numbers, with one row for each of the {subsets} devices"
+            raise ConfigError(f"{path}: the array {name} must contain {expected}", key="arrays")
+    return {name: array.astype(np.float64) for name, array in arrays.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class Quadratic(Validated):
+    """Synthetic quadratic with a known minimum, for models of any size.
+
+    f_k(x) = ½ Σ_q a_q (x_q − c_kq)² for k = 0..N−1. The curvatures a_q decrease geometrically from
+    1 to 1/`condition`. The centers are c_kq = c_q + σ √2 cos(θ_k + φ_q), where θ_k = 2πk/N,
+    c_q ~ N(0, 1) and φ_q ~ U(0, 2π). For N ≥ 3 the centers have mean c_q and variance σ² in every
+    coordinate. The loss is the sum over the subsets,
+
+        F(x) = N/2 · (Σ_q a_q (x_q − c_q)² + σ² Σ_q a_q),
+
+    with its minimum at x = c. Each device generates the data from a 24-byte description.
+
+    Args:
+        dimension: Q, the number of parameters.
+        heterogeneity: σ, the standard deviation of the centers in each coordinate.
+        condition: The condition number: the ratio of the largest to the smallest curvature.
+        data_seed: The seed of the data (default: the run's seed).
+    """
+
+    dimension: PositiveInt32 = 100
+    heterogeneity: NonNegativeFloat = 0.3
+    condition: Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"] = 1.0
+    data_seed: NonNegativeInt | None = None
+
+    def load(self, subsets: int, seed: int) -> Data:
+        require(subsets >= 3, "devices.count", subsets, "must be at least 3 for this problem")
+        # Send a random key rather than the seed, which would reveal every device's random numbers.
+        rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
+        key = rng.integers(2**63, size=2)
+        return Data({"key": key, "subsets": np.array([subsets])})
+
+    def objective(self, data: Data) -> "QuadraticObjective":
+        key, subsets = required_arrays(data.train, "key", "subsets")
+        if key.dtype.kind != "i" or key.shape != (2,) or key.min() < 0:
+            raise array_error("key", "must be two non-negative integers")
+        if subsets.dtype.kind != "i" or subsets.shape != (1,) or subsets[0] < 3:
+            raise array_error("subsets", "must be one integer of at least 3")
+        return QuadraticObjective(self, (int(key[0]), int(key[1])), int(subsets[0]))
+
+
+class QuadraticObjective(Objective):
+    """Stores c, the curvatures (unless all are 1) and, after a gradient, two offset vectors."""
+
+    def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
+        self._key, self._subsets, self._heterogeneity = key, subsets, problem.heterogeneity
+        self._mean = self._generator(0).standard_normal(problem.dimension)
+        self._curvatures = None
+        if problem.condition > 1:
+            exponents = np.linspace(0, -1, problem.dimension)
+            self._curvatures = np.power(problem.condition, exponents, out=exponents)
+        trace = problem.dimension if self._curvatures is None else float(self._curvatures.sum())
+        self._minimum = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
+        self._offsets: tuple[Floats, Floats] | None = None
+
+    @property
+    def dimension(self) -> int:
+        return len(self._mean)
+
+    def gradients(self, model: Floats, subsets: Indices) -> Floats:
+        return self.gradients_at(model, subsets, None)
+
+    def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices | None) -> Floats:
+        """The gradients at these coordinates; None selects all coordinates."""
+        if (known := self._offsets) is None:
+            if coordinates is not None and coordinates.max(initial=0) < _BLOCK < len(model):
+                known = self._generate_offsets(_BLOCK)  # enough for the server's fingerprint
+            else:
+                known = self._offsets = self._generate_offsets(self.dimension)
+        result = np.empty((len(subsets), len(model if coordinates is None else coordinates)))
+        angles = [2 * math.pi * subset / self._subsets for subset in subsets.tolist()]
+        for block in _blocks(result.shape[1]):
+            own = block if coordinates is None else coordinates[block]
+            cosines, sines = (offsets[own] for offsets in known)
+            distances = model[own] - self._mean[own]
+            curvatures = None if self._curvatures is None else self._curvatures[own]
+            for row, angle in zip(result, angles, strict=True):
+                part = row[block]
+                # cos(θ + φ) = cos θ cos φ − sin θ sin φ avoids computing cosines for each subset.
+                np.subtract(distances, math.cos(angle) * cosines, out=part)
+                part += math.sin(angle) * sines
+                if curvatures is not None:
+                    part *= curvatures
+        return result
+
+    def loss(self, model: Floats) -> float:
+        total, curvatures = self._minimum, self._curvatures
+        # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
+        for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
+            distances = model[block] - self._mean[block]
+            scaled = distances if curvatures is None else curvatures[block] * distances
+            total += float(scaled @ distances)
+        return self._subsets / 2 * total
+
+    def _generate_offsets(self, count: int) -> tuple[Floats, Floats]:
+        """σ √2 cos φ_q and σ √2 sin φ_q for the first `count` coordinates."""
+        phases = self._generator(1).random(count)
+        phases *= 2 * math.pi
+        sines = np.sin(phases)
+        cosines = np.cos(phases, out=phases)
+        cosines *= math.sqrt(2) * self._heterogeneity
+        sines *= math.sqrt(2) * self._heterogeneity
+        return cosines, sines
+
+    def _generator(self, number: int) -> Generator:
+        return Generator(Philox(SeedSequence(self._key, spawn_key=(number,))))
+
+
+def _blocks(length: int, width: int = _BLOCK) -> list[slice]:
+    return [slice(start, start + width) for start in range(0, length, width)]
