@@ -4,11 +4,10 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -26,17 +25,14 @@ FileTimes = tuple[int | None, ...]
 SERIAL_RANDOM_BITS = 80
 
 
-@dataclass(frozen=True, slots=True)
-class RevocationList:
+class RevocationList(NamedTuple):
     number: int = 0  # increases with every new list
-    dates: Mapping[int, datetime] = field(default_factory=dict)  # by serial number
+    dates: Mapping[int, datetime] = {}  # by serial number
 
 
 def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     """Check that the key, certificate and CA match each other and the identity."""
-    directory = keys.directory
-    ca = _load(directory / "ca.pem", keys.ca)
-    certificate = _load(directory / "cert.pem", keys.certificate)
+    directory, (ca, certificate) = keys.directory, _certificates(keys).values()
     try:
         key = load_pem_private_key(keys.key, None)
     except (ValueError, TypeError) as error:
@@ -57,9 +53,7 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
 def check_dates(keys: Keys) -> None:
     """Raise ConfigError if a certificate has expired or is not valid yet."""
     now = datetime.now(UTC)
-    for name, data in (("ca.pem", keys.ca), ("cert.pem", keys.certificate)):
-        path = keys.directory / name
-        certificate = _load(path, data)
+    for path, certificate in _certificates(keys).items():
         first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if not first <= now <= last:
             problem = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}, but it is "
@@ -106,11 +100,8 @@ def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
 
 def expiry_dates(keys: Keys) -> dict[str, float]:
     """The expiry times of the server and CA certificates, in Unix time."""
-    files = {"server": ("cert.pem", keys.certificate), "authority": ("ca.pem", keys.ca)}
-    return {
-        name: _load(keys.directory / file, data).not_valid_after_utc.timestamp()
-        for name, (file, data) in files.items()
-    }
+    ca, own = (each.not_valid_after_utc.timestamp() for each in _certificates(keys).values())
+    return {"server": own, "authority": ca}
 
 
 def file_times(directory: Path, *names: str) -> FileTimes:
@@ -120,6 +111,12 @@ def file_times(directory: Path, *names: str) -> FileTimes:
         with suppress(OSError):
             times[name] = (directory / name).stat().st_mtime_ns
     return tuple(map(times.get, names))
+
+
+def _certificates(keys: Keys) -> dict[Path, x509.Certificate]:
+    """The certificate of the CA, and that of the directory's owner."""
+    files = {keys.directory / "ca.pem": keys.ca, keys.directory / "cert.pem": keys.certificate}
+    return {path: _load(path, data) for path, data in files.items()}
 
 
 def _load(path: Path, data: bytes) -> x509.Certificate:

@@ -15,7 +15,7 @@ import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from hashlib import file_digest, sha256
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -59,7 +59,9 @@ def write_checkpoint(
 def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
     try:
         with path.open("rb") as file:
-            _check_digest(file)
+            if _digest(file, _DIGEST_BYTES) != file.read():
+                raise ValueError("its SHA-256 checksum is wrong")
+            file.seek(0)
             arrays = dict(np.load(file, allow_pickle=False))
         header = json.loads(arrays.pop(_HEADER).tobytes())
         version, _ = header["format"], header["experiment"]
@@ -146,18 +148,11 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
     sync_directory(path.parent)
 
 
-def _digest(file: Any) -> bytes:
+def _digest(file: BinaryIO, omitted: int = 0) -> bytes:
+    """The SHA-256 of a file without its last `omitted` bytes, which remain to be read."""
+    left, digest = file.seek(0, os.SEEK_END) - omitted, sha256()
     file.seek(0)
-    return file_digest(file, "sha256").digest()
-
-
-def _check_digest(file: BinaryIO) -> None:
-    """Raise ValueError unless the file ends with the SHA-256 of the rest; rewind it."""
-    left = os.fstat(file.fileno()).st_size - _DIGEST_BYTES
-    digest = sha256()
     while left > 0 and (data := file.read(min(left, 2**20))):
         digest.update(data)
         left -= len(data)
-    if file.read() != digest.digest():
-        raise ValueError("its SHA-256 checksum is wrong")
-    file.seek(0)
+    return digest.digest()
