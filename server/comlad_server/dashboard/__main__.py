@@ -5,9 +5,8 @@ import socket
 import time
 from pathlib import Path
 
-from comlad_server.dashboard import write_page
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._document import render
+from comlad_server.dashboard._contents import render, write_page
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import RunLink
 from comlad_server.dashboard._views import Views
@@ -20,7 +19,6 @@ _LAST_VIEW_S = 5.0
 
 
 def main(link: socket.socket, listener: str) -> None:
-    """Serve the dashboard until the run is over."""
     earliest_exit, run = time.monotonic() + _MIN_LIFETIME_S, RunLink(link)
     settings = run.settings
     directory = settings["run"] and Path(settings["run"])

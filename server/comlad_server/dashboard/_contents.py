@@ -1,5 +1,6 @@
-"""The dashboard's data for one run: status, downsampled curves and mean distances."""
+"""The dashboard's contents: the data of each run, and the HTML document that shows it."""
 
+import json
 import math
 import os
 from collections import deque
@@ -7,10 +8,12 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from statistics import median
+from string import Template
 from typing import Any
 
 from comlad.config import read_fields
 from comlad.engine import Devices, byzantine_devices
+from comlad.errors import ConfigError
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
 _MEAN_ROUNDS = 10
@@ -18,6 +21,42 @@ _SELECTION = ("best", "stopped_early")
 _AXES = ("rounds", "up_message_bytes", "seconds")
 
 _Row = Mapping[str, float]  # from `Totals.row`
+_SCRIPTS = ("text", "run", "curves", "distances", "devices", "page")
+_STATIC = Path(__file__).with_name("static")
+
+
+def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
+    """Write page.html, a self-contained dashboard of one or more runs, and return its path.
+
+    `out` is the target directory (default: the first run's directory).
+    """
+    runs = [directory, *others]
+    parent = os.path.commonpath([run.absolute().parent for run in runs])
+    views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
+    path = (out or directory) / "page.html"
+    draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
+    try:
+        draft.write_text(render(views), "utf-8")
+        draft.replace(path)
+    except OSError as error:
+        raise ConfigError(f"cannot write {path} ({error})", code="unwritable") from error
+    return path
+
+
+def render(views: Sequence[dict[str, Any]] | None) -> str:
+    """Render the dashboard with embedded views; if None, it fetches them from the server."""
+    return Template(_read("page.html")).substitute(
+        style=_read("uplot/uPlot.min.css") + _read("page.css"),
+        licence=_read("uplot/LICENSE"),
+        plots=_read("uplot/uPlot.iife.min.js"),
+        # Names in the views are untrusted: "</script>" must not end the element.
+        views=json.dumps(views).replace("<", "\\u003c"),
+        program="\n".join(_read(f"{name}.js") for name in _SCRIPTS),
+    )
+
+
+def _read(name: str) -> str:
+    return (_STATIC / name).read_text("utf-8")
 
 
 def find_runs(root: Path, depth: int) -> list[Path]:
@@ -117,7 +156,8 @@ class Curve:
         """The values by name, in round order; None marks a missing value."""
         rows = {row["rounds"]: row for row in self._rows}.values()  # the last one of a round counts
         names = dict.fromkeys(name for row in rows for name in row)
-        return {name: [_finite(row.get(name, math.nan)) for row in rows] for name in names}
+        columns = {name: [row.get(name, math.nan) for row in rows] for name in names}
+        return {name: [None if math.isnan(x) else x for x in xs] for name, xs in columns.items()}
 
     def _downsample(self) -> None:
         rows = self._rows
@@ -130,10 +170,6 @@ class Curve:
                 ranked = sorted(values.keys() - gaps, key=values.__getitem__)
                 kept.update(gaps[-1:], ranked[:1], ranked[-1:])
         self._rows = [rows[i] for i in sorted(kept)]
-
-
-def _finite(value: float) -> float | None:
-    return None if math.isnan(value) else value
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:

@@ -27,7 +27,6 @@ _MAX_CACHED_VIEWS = 16
 Status = Callable[[], Mapping[str, Any] | None]
 
 _Entry = dict[str, Any]
-_Times = tuple[int, ...]
 
 
 class Update(NamedTuple):
@@ -44,16 +43,17 @@ class Views:
     def __init__(
         self, root: Path, run: Path | None, status: Status, is_over: threading.Event
     ) -> None:
-        self._root, self._run, self._status = root.resolve(), run and run.resolve(), status
+        self._root, live = root.resolve(), run and run.resolve()
         # A live run may be in a large directory such as /tmp, so only its siblings are listed.
         self._depth = _MAX_DEPTH if run is None else 1
-        self._is_over = is_over
         self._lock = threading.Lock()
         self._next_refresh_s = -math.inf
         self._runs: dict[str, Path] = {}
         self._list = b""
-        self._entries: dict[Path, tuple[_Times, _Entry]] = {}
-        self._view = lru_cache(_MAX_CACHED_VIEWS)(self._new_view)
+        self._entries: dict[Path, tuple[tuple[int, ...], _Entry]] = {}
+        self._view = lru_cache(_MAX_CACHED_VIEWS)(
+            lambda id, path: View(id, path, status if path == live else lambda: None, is_over)
+        )
 
     def list(self) -> bytes:
         """All runs as JSON, newest first."""
@@ -92,14 +92,8 @@ class Views:
         self._list = json.dumps([entry for _, entry in newest]).encode()
         self._next_refresh_s = _next_refresh(started_s)
 
-    def _new_view(self, id: str, directory: Path) -> "View":
-        status: Status = self._status if directory == self._run else lambda: None
-        return View(id, directory, status, self._is_over)
-
 
 class View:
-    """The cached view of one run."""
-
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
         self._id, self._status, self._is_over = id, status, is_over
         self._contents = RunContents(directory)

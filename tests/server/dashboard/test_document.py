@@ -15,7 +15,7 @@ from run_files import RunFiles
 
 from comlad_server.dashboard import write_page
 from comlad_server.dashboard._access import Access
-from comlad_server.dashboard._document import render
+from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._views import Views
 
