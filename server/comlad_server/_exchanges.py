@@ -80,6 +80,7 @@ class Exchange:
     up_bytes: int = 0  # the size of the reply's messages so far
     is_owed: bool = True  # False once the process has replied, or can no longer continue
     replied_at: float = math.inf
+    missed_at: float = math.inf  # the time at which it last missed a deadline
     awaited_until: float = math.inf  # the time by which a disconnected process must be back
     broadcast: Broadcast | None = None  # lets an interrupted asynchronous download continue
     _working_messages: int = 0

@@ -23,14 +23,13 @@ class SlowDevices:
         self._max_staleness = devices.max_staleness
         self._expired: Counter[int] = Counter()  # asynchronous replies that were too stale
         self._overdue: dict[int, Exchange] = {}  # the latest one of each device
-        self._missed_at: dict[int, float] = {}  # the time at which it became overdue
         self._measured: dict[int, Exchange] = {}  # the latest of these that ended with a reply
         self._late_replies: Counter[int] = Counter()  # by the first device of a process
 
     def overdue(self, exchange: Exchange) -> None:
         """Record that a deadline has passed while an awaited process still owes its reply."""
         self._overdue.update(dict.fromkeys(exchange.devices, exchange))
-        self._missed_at.update(dict.fromkeys(exchange.devices, time.monotonic()))
+        exchange.missed_at = time.monotonic()
 
     def replied_late(self, exchange: Exchange) -> None:
         """Log a process's first late reply, and then the second, fourth, eighth and so on."""
@@ -64,23 +63,19 @@ class SlowDevices:
         absent = [i for i in rare if i not in self._overdue]
         causes = [(absent, "no update arrived in the other rounds; check the device log")]
         if unfinished:
-            size = readable_bytes(max(self._overdue[i].down_bytes for i in unfinished))
+            overdue, now = [self._overdue[i] for i in unfinished], time.monotonic()
+            size = readable_bytes(max(each.down_bytes for each in overdue))
             remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
             if self._deadline_s is not None:
                 remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
-            seconds = max(map(self._waited_seconds, unfinished))
+            # An abandoned reply was awaited only until the deadline.
+            seconds = max((now if x.is_owed else x.missed_at) - x.sent_at for x in overdue)
             cause = f"a round ({size} down) still had no reply after {seconds:,.1f} s"
             causes.append((unfinished, f"{cause}; {remedy}"))
         if slow:
             slowest = max((self._measured[i] for i in slow), key=lambda each: each.seconds)
             causes.append((slow, self._advice(slowest)))
         return [f"{_share(devices, totals)}: {cause}" for devices, cause in causes if devices]
-
-    def _waited_seconds(self, device: int) -> float:
-        """The wait for an overdue reply: until now, or until the deadline if it was abandoned."""
-        exchange = self._overdue[device]
-        end = time.monotonic() if exchange.is_owed else self._missed_at[device]
-        return end - exchange.sent_at
 
     def _advice(self, exchange: Exchange) -> str:
         down, up = map(readable_bytes, (exchange.down_bytes, exchange.up_bytes))
